@@ -1,9 +1,11 @@
 """Deliveries lose no content, whatever interrupts them and whatever the user edits meanwhile."""
 
 import contextlib
+import errno
 import itertools
 import os
 import random
+import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,10 +14,12 @@ from msgspec.structs import replace
 
 from greedw_daemon.whole_runs import delivery, staging
 from greedw_daemon.whole_runs.directories import SentFiles
+from greedw_daemon.whole_runs.fetched_results import find_project
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack
 
+DIRECTORY = object()
 NAMES = ["top", "log", "out/model", "out/log", "out/deep/state", "other/model"]
 
 
@@ -30,17 +34,27 @@ def write(path, text):
 
 
 def contents(top):
-    return {str(p.relative_to(top)): p.read_text("latin-1") for p in top.rglob("*") if p.is_file()}
+    return {
+        str(p.relative_to(top)): p.read_text("latin-1")
+        for p in top.rglob("*")
+        if p.is_file() and p.name != "reasons.txt"
+    }
 
 
 class Run:
     """A submission of a project, with fetched results: texts, link targets, or None to remove."""
 
-    def __init__(self, project, name, results):
+    def __init__(self, project, name, results, *words):
         self.results = results
         self.files = SentFiles(project.parent / "state", name, 1)
         self.area = project / "greedw-runs" / name
-        self._command = SimpleNamespace(project=project, working=project, is_detached=False)
+        self._command = SimpleNamespace(
+            project=bytes(project),
+            working=bytes(project),
+            is_detached=False,
+            words=tuple(map(os.fsencode, words)),
+        )
+        self._project = project
         sent = (path for path in project.rglob("[!.]*") if "greedw-runs" not in path.parts)
         self._submitted = PathList.of(PathState.read(str(path)) for path in sent)
         states = [self._fetch(os.path.normpath(project / n), new) for n, new in results.items()]
@@ -48,15 +62,26 @@ class Run:
         self.files.results.write_bytes(pack(PathList.of(states)))
 
     def _fetch(self, path, new):
+        if new is DIRECTORY:
+            return PathState(path.encode(), PathKind.DIRECTORY, mode=0o700)
         if isinstance(new, Path):
             return PathState(path.encode(), PathKind.LINK, None, bytes(new))
         if new is not None:
             write(Path(f"{self.files.files}{path}"), new)
         return replace(PathState.read(f"{self.files.files}{path}"), path=path.encode())
 
+    def add_to_submission(self, path):
+        self._submitted = PathList.of([*self._submitted.states, PathState.read(str(path))])
+
     def deliver(self):
-        delivery.deliver_to(self.files, self._command, self._submitted)
+        delivery.deliver_to(self.files, self._command, self._submitted, str(self._project))
         return self.files.read_receipt()
+
+    def reasons(self):
+        """Return the reason for each staged file."""
+        path, prefix = self.area / "reasons.txt", f"greedw-runs/{self.area.name}/files/"
+        lines = path.read_text().splitlines() if path.exists() else []
+        return dict(line.removeprefix(prefix).split(": ", 1) for line in lines)
 
 
 class Crash(BaseException):
@@ -76,7 +101,7 @@ class Scenario:
         self._is_editing = False
 
     def new_content(self):
-        self.needed.add(text := f"content {next(self._numbers)}")
+        self.needed.add(text := f"content {next(self._numbers):04}")
         return text
 
     def edit(self):
@@ -138,8 +163,8 @@ def test_interrupted_deliveries_among_edits_lose_no_content(tmp_path, monkeypatc
             staged = contents(run.area / "files")
             assert not staged or "warning" in run.files.read_receipt(), f"seed {seed}"
             arrived = {name for name, new in run.results.items() if new} - staged.keys()
-            groups = [{Path(name).parent.parts[:1] for name in one} for one in (staged, arrived)]
-            assert scenario.edit_rate or groups[0].isdisjoint(groups[1]), f"seed {seed}"
+            assert scenario.edit_rate or not (staged and arrived), f"seed {seed}"
+            assert staged.keys() == run.reasons().keys(), f"seed {seed}"
     assert crashes > len(seeds)
 
 
@@ -153,13 +178,154 @@ def project(tmp_path):
     return tmp_path / "project"
 
 
-def test_conflict_keeps_only_its_own_directory_staged(project):
-    run = Run(project, "run", {"out/model": "new", "out/log": "new", "plots/loss": "new"})
+@pytest.mark.parametrize("other", ["vocab.json", "new.json", "tokenizer/a", "out/checkpoint-9/a"])
+def test_conflict_keeps_the_results_beside_it_staged(project, other):
+    write(project / "vocab.json", "mine")
+    run = Run(project, "run", {"out/model": "new", other: "new"}, "--steps", "9")
     write(project / "out/model", "edited")
-    assert "conflict: out/model changed here" in run.deliver()
-    assert contents(project / "out") == {"model": "edited"}
-    assert contents(run.area) == {"files/out/model": "new", "files/out/log": "new"}
-    assert contents(project / "plots") == {"loss": "new"}
+    before = contents(project)
+    receipt = run.deliver()
+    assert "conflict: out/model changed here" in receipt
+    assert f"{other}, because the results belong together with out/model" in receipt
+    assert contents(project) == before | {f"greedw-runs/run/files/{n}": "new" for n in run.results}
+    assert run.reasons().keys() == run.results.keys()
+
+
+@pytest.mark.parametrize(
+    ("directory", "words"),
+    [
+        ("out/b", ["--out", "out/b/"]),
+        ("out/b", ["--out=out/b/model"]),
+        ("out/seed_7", ["--seed", "7"]),
+        ("out/wide", ["name=wide"]),
+        ("outputs/2027-01-04/12-00-00", []),
+        ("prepared", ["prepared"]),
+    ],
+)
+def test_own_directory_arrives_despite_a_conflict(project, directory, words):
+    (project / "prepared").mkdir()
+    run = Run(project, "run", {"out/model": "new", f"{directory}/model": "own"}, *words)
+    write(project / "out/model", "edited")
+    run.deliver()
+    assert contents(project / directory) == {"model": "own"}
+    assert list(run.reasons()) == ["out/model"]
+
+
+@pytest.mark.parametrize(
+    ("table", "before", "is_shared"),
+    [
+        ("out/all.csv", "heading\n", True),
+        ("out/all.csv", None, True),
+        ("notes.txt", "heading\n", True),
+        ("summary.json", "{}", True),
+        ("study.db", "binary", True),
+        ("vocab.txt", "heading\n", False),
+        ("labels.csv", None, False),
+        ("scaler.csv", "other rows\n", False),
+        ("logs/version_0/metrics.csv", None, False),
+    ],
+)
+def test_only_a_shared_table_stays_staged_alone(project, table, before, is_shared):
+    if before:
+        write(project / table, before)
+    run = Run(project, "run", {table: "heading\nsecond", "out/model": "new"})
+    write(project / table, "heading\nfirst")
+    assert f"conflict: {table} changed here" in run.deliver()
+    assert (project / table).read_text() == "heading\nfirst"
+    assert (project / "out/model").read_text() == ("new" if is_shared else "mine")
+
+
+def test_model_that_cannot_replace_the_sent_one_keeps_its_vocabulary_staged(project):
+    write(project / "vocab.json", "mine")
+    run = Run(project, "run", {"../elsewhere/file": "model", "vocab.json": "new"})
+    run.add_to_submission(project.parent / "elsewhere/file")
+    assert "vocab.json, because the results belong together with" in run.deliver()
+    assert (project / "vocab.json").read_text() == "mine"
+
+
+@pytest.mark.parametrize(("mode", "content"), [("a", "minerow"), ("r", "new")])
+def test_file_that_is_open_for_writing_conflicts(project, mode, content):
+    run = Run(project, "run", {"out/model": "new"})
+    with (project / "out/model").open(mode) as file:
+        assert ("out/model is open for writing" in run.deliver()) == (mode == "a")
+        if mode == "a":
+            file.write("row")
+    assert (project / "out/model").read_text() == content
+
+
+def refusing(monkeypatch, owner, function, text, code):
+    """Let a function fail for the paths with a text, as on another kind of file system."""
+    original = getattr(owner, function)
+
+    def refuse(source, target, *rest):
+        if text in str(target).partition("/project/")[2]:
+            raise OSError(code, os.strerror(code))
+        return original(source, target, *rest)
+
+    monkeypatch.setattr(owner, function, refuse)
+
+
+def test_name_or_link_that_the_disk_refuses_blocks_no_other_result(project, monkeypatch):
+    refusing(monkeypatch, staging, "_link_or_copy", ":", errno.EINVAL)
+    refusing(monkeypatch, os, "symlink", "", errno.EPERM)
+    links = dict.fromkeys(("best", "wandb/latest-run"), project / "out/model")
+    run = Run(project, "run", {"plots/12:00.png": "plot", "out/model": "new", **links})
+    receipt = run.deliver()
+    assert (project / "out/model").read_text() == "new"
+    (renamed,) = run.area.glob("renamed/*-12_00.png")
+    assert renamed.read_text() == "plot"
+    assert "plots/12:00.png could not be moved into the project (Invalid argument)" in receipt
+    assert str(renamed.relative_to(project)) in receipt
+    assert "warning: best could not be moved" in receipt
+    assert "latest-run" not in receipt
+
+
+def test_model_that_the_disk_cannot_hold_is_kept_and_nothing_is_replaced(project, monkeypatch):
+    refusing(monkeypatch, staging, "_link_or_copy", "model", errno.EFBIG)
+    write(project / "vocab.json", "mine")
+    run = Run(project, "run", {"out/model": "large", "vocab.json": "new", "plot": "new"})
+    receipt = run.deliver()
+    (kept,) = run.files.undelivered.iterdir()
+    assert kept.read_text() == "large"
+    assert str(kept) in receipt
+    found = contents(project)
+    assert [found[name] for name in run.results] == ["mine", "mine", "new"]
+
+
+def test_file_that_cannot_leave_its_place_keeps_the_other_replaced_files(project, monkeypatch):
+    refusing(monkeypatch, staging, "rename_without_replacing", "replaced/out", errno.EACCES)
+    write(project / "config.json", "mine")
+    run = Run(project, "run", {"config.json": "new", "out/model": "new", "plot": "new"})
+    assert "out/model could not be moved into the project (Permission denied)" in run.deliver()
+    found = contents(project)
+    assert [found[name] for name in run.results] == ["mine", "mine", "new"]
+    assert run.reasons().keys() == {"config.json", "out/model"}
+
+
+def test_links_of_a_logger_cause_no_warning_and_leave_nothing_behind(project):
+    def run(name):
+        links = {
+            "wandb/latest-run": project / "wandb" / name,
+            "wandb/debug-core.log": project.parent,
+        }
+        results = {f"wandb/{name}/data": name, f"wandb/{name}": DIRECTORY, **links}
+        return Run(project, name, results)
+
+    receipts = [one.deliver() for one in (run("run-1"), run("run-2"))]
+    receipts.append(run("run-3").deliver())
+    assert not any("warning" in receipt or "earlier" in receipt for receipt in receipts)
+    assert (project / "wandb/latest-run/data").read_text() == "run-3"
+    assert not (project / "greedw-runs").exists()
+
+
+def test_moved_project_is_recognized_by_its_files(project, tmp_path):
+    submitted = PathList.of(PathState.read(str(path)) for path in project.rglob("*"))
+    shutil.copytree(project, tmp_path / "similar", copy_function=shutil.copy)
+    for path in (tmp_path / "similar").rglob("*"):
+        os.utime(path, (0, 0), follow_symlinks=False)
+    project.rename(tmp_path / "paper")
+    for near, found in ("paper/lib", str(tmp_path / "paper")), ("similar", None), ("", None):
+        assert find_project(str(project), submitted, tmp_path / near) == found
 
 
 def test_link_to_the_latest_run_does_not_hold_back_separate_results(project):

@@ -27,14 +27,14 @@ def test_sweep_continues_without_the_laptop_and_through_a_restart_of_its_host(ow
     codes = (f"gate('{n}'); write('out/{n}', 'model')" for n in range(3))
     runs = [office.detach(code, "--max-restarts", "2") for code in codes]
     office.reach("0")
-    assert len(list(office.desk.state_dir.glob("hosted/*/files"))) == 1
+    assert len(list(office.desk.state_dir.glob("hosted/**/train.py"))) == 1
     office.laptop.kill()
     office.restart(office.desk)
     office.wait_for(runs[1], runs[0], on=office.desk)
     assert office.greedw("stop", runs[1], on=office.desk).code == 0
     office.open("0", "2")
     office.wait_for(runs[2], "laptop to fetch its results", on=office.desk)
-    assert not list(office.desk.state_dir.glob("hosted/**/train.py"))
+    assert len(list(office.desk.state_dir.glob("hosted/**/train.py"))) == 1
     assert "have not reached its project" in office.greedw("clean", runs[0], on=office.desk).err
     office.cluster.start("laptop")
     for run, state in zip(runs, ["finished", "stopped", "finished"], strict=True):

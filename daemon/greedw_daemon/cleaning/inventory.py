@@ -52,7 +52,14 @@ CACHES: Final = "caches"
 SHARED: Final = "shared"
 """Names of the items that are not jobs: the files that no job needs, and those that some do."""
 
-_CACHE_KINDS: Final = Kind.WORKING_COPY, Kind.MODEL, Kind.PROGRAM, Kind.DATA
+_CACHE_KINDS: Final = (
+    Kind.WORKING_COPY,
+    Kind.MODEL,
+    Kind.PROGRAM,
+    Kind.DATA,
+    Kind.PROJECT_COPY,
+    Kind.SPARE,
+)
 
 
 class StorageInventory:
@@ -137,11 +144,16 @@ class StorageInventory:
             data=map(store.path, pinned.intersection(data)),
             program=map(store.path, pinned.intersection(programs)),
             environments=self._needed_environments(pinned),
+            projects=self._whole.used_copies,
         )
         unused = sizes(
             data=map(store.path, data),
             program=map(store.path, programs),
             environments=[self._environments.directory],
+            projects=[
+                *self._whole.copies,
+                *map(store.path, list_entries(store.state_dir, Kind.SPARE)),
+            ],
         )
         items.append(StoredItem(SHARED, shared, "the jobs above", "jobs need these files"))
         items.append(StoredItem(CACHES, unused, "a faster start of later jobs, and resume"))

@@ -1,14 +1,18 @@
 """The files of whole runs, as ``greedw clean`` lists them."""
 
+import os
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from greedw_daemon.store.entries import Kind
+from greedw_daemon.store.project_copies import ProjectCopy
 from greedw_daemon.whole_runs.directories import (
     HOSTED,
     RELEASED_FILE,
     SENT,
+    UNDELIVERED,
     read_host_queue,
     read_sent_run,
 )
@@ -24,6 +28,8 @@ class WholeRunFiles:
         results: the results that have not reached their project.
         others: the output, and the files that serve only a resume.
         refusals: the reasons why runs cannot be removed.
+        copies: the directories of projects. The strays of each one are its results.
+        used_copies: those in which a command is running.
     """
 
     def __init__(self, state_dir: Path) -> None:
@@ -31,9 +37,12 @@ class WholeRunFiles:
         self.results: Final = defaultdict[str, list[Path]](list)
         self.others: Final = defaultdict[str, list[Path]](list)
         self.refusals: Final[dict[str, str]] = {}
+        self.copies: Final[list[Path]] = []
+        self.used_copies: Final[list[Path]] = []
         for path in (state_dir / SENT).glob("[!.]*"):
             self.others[path.name].append(path)
             self.results[path.name] += path.glob("*/files")
+            self.results[path.name] += path.glob(f"*/{UNDELIVERED}")
             with suppress(StateDirError):  # a damaged record can only be removed
                 run = read_sent_run(state_dir, path.name)
                 if run is not None and run.phase < SentPhase.DELIVERING:
@@ -43,6 +52,23 @@ class WholeRunFiles:
             self.others[name].append(path)
             if not (path / RELEASED_FILE).exists():
                 self.results[name].append(path / "files")
-        for attempt in read_host_queue(state_dir).attempts:
+        attempts = read_host_queue(state_dir).attempts
+        is_running = any(attempt.phase is HostPhase.RUNNING for attempt in attempts)
+        for copy in map(ProjectCopy, state_dir.glob(str(Path(Kind.PROJECT_COPY).parent))):
+            if is_running and copy.is_in_use:
+                self.used_copies.append(copy.files)
+                continue
+            self.copies.append(copy.files)
+            if strays := _strays_of(copy):
+                self.others[copy.path.name] = []
+                self.results[copy.path.name] = strays
+        for attempt in attempts:
             if attempt.phase <= HostPhase.RUNNING:
                 self.refusals[attempt.id.run] = "it has not ended"
+
+
+def _strays_of(copy: ProjectCopy) -> list[Path]:
+    try:
+        return [Path(os.fsdecode(copy.root + name)) for name in copy.strays()]
+    except FileNotFoundError:  # it is being evicted, or an attempt has just taken it
+        return []

@@ -15,7 +15,7 @@ All functions and methods block.
 
 import os
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -127,11 +127,18 @@ class _ContentPaths:
 class ProgramDataCopy:
     """One attempt to complete a program's data. After an error, start a new attempt."""
 
-    def __init__(self, store: LocalStore, data: ProgramData, *, is_upload: bool = False) -> None:
+    def __init__(
+        self,
+        store: LocalStore,
+        data: ProgramData,
+        *,
+        is_upload: bool = False,
+        omitted: Container[FileContent] = (),
+    ) -> None:
         """Find out which contents are stored, and which files of the working copy are intact.
 
         The caller pins ``data.entries`` before, and ``packs`` afterward. An upload leaves the
-        working copy to a later attempt.
+        working copy to a later attempt. The ``omitted`` contents stay missing.
 
         Raises:
             DataSetError: the manifest is invalid, or the state directory cannot be written.
@@ -156,7 +163,8 @@ class ProgramDataCopy:
             self._working_copy.make_directories(manifest)
         self._paths = _ContentPaths(manifest)
         self._locations = self._locate_intact()
-        self._missing = deque(c for c, at in self._locations.items() if c.nbytes and not at)
+        absent = (one for one, at in self._locations.items() if one.nbytes and not at)
+        self._missing = deque(one for one in absent if one not in omitted)
         self._stale = [] if is_upload else list(self._stale_contents())
         disk_bytes = self._nbytes + len(manifest.files) * _BLOCK_BYTES
         self._splits_packs = is_upload and disk_bytes >= SPLIT_BYTES_MIN
@@ -174,6 +182,16 @@ class ProgramDataCopy:
         self.written_bytes = 0
         self.has_damaged_packs = False
         """Whether ``restore`` has deleted a pack, so that more contents are missing."""
+
+    @property
+    def contents(self) -> Iterable[FileContent]:
+        """The contents in the order of the data stream."""
+        return self._locations.keys()
+
+    @property
+    def missing_contents(self) -> frozenset[FileContent]:
+        """The contents that ``write`` still expects."""
+        return frozenset(self._missing)
 
     def reserve(self) -> None:
         """Check the owner's limits and make room.
@@ -358,9 +376,10 @@ class ProgramDataCopy:
                 resumed_bytes[content] = min(stored_bytes, content.nbytes)
                 stored_bytes -= resumed_bytes[content]
         ranges: list[tuple[int, int]] = []
+        missing = self.missing_contents
         stop = 0
-        for content, at in self._locations.items():
-            start = stop + (content.nbytes if at else resumed_bytes.get(content, 0))
+        for content in self._locations:
+            start = stop + (resumed_bytes.get(content, 0) if content in missing else content.nbytes)
             stop += content.nbytes
             if start < stop:
                 if ranges and sum(ranges[-1]) == start:

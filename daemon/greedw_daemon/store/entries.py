@@ -9,6 +9,8 @@ An entry's name is its path in the state directory::
     data/<digest>/copy              a link that stands for a program's working copy
     queue/<job>                     a queued job's initial state (``jobs.queue_store``)
     scripts/<run>                   a script's losses and kept states (``runs.script_files``)
+    hosted/projects/<key>/index     stands for a project's unchanged files (``project_copies``)
+    hosted/spare/<key>.<random>     results that later whole runs can use (``whole_runs``)
 """
 
 from enum import StrEnum
@@ -43,6 +45,8 @@ class Kind(StrEnum):
     DATA = "data/[!.]*"
     QUEUE = "queue/[!.]*"
     SCRIPT = "scripts/[!.]*"
+    PROJECT_COPY = "hosted/projects/[!.]*/index"
+    SPARE = "hosted/spare/[!.]*"
 
 
 def list_entries(state_dir: Path, *kinds: Kind) -> list[Entry]:
@@ -84,6 +88,11 @@ def queue_entry(job: str) -> Entry:
 def script_entry(job: str) -> Entry:
     """Return the entry of a script's losses and kept states."""
     return Entry(f"scripts/{job}")
+
+
+def project_copy_entry(key: str) -> Entry:
+    """Return the entry of the files that a project's next whole run can reuse."""
+    return Entry(f"hosted/projects/{key}/index")
 
 
 def program_entries(program: bytes, job: str) -> set[Entry]:

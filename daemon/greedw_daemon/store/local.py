@@ -23,6 +23,7 @@ from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.store.entries import COMPLETE, Entry, Kind, kind_of, list_entries
 from greedw_daemon.store.implied_pins import implied_pins
 from greedw_daemon.store.packs import manifest_in, with_packs
+from greedw_daemon.store.project_copies import ProjectCopy
 from greedw_daemon.store.split_packs import CONTENTS
 from greedw_daemon.store.working_copy import remove_working_copy
 from greedw_daemon.system.file_systems import sync_file_system
@@ -37,8 +38,8 @@ before the checkpoint that pins them is written. A start of the daemon counts as
 does not know the running job yet."""
 
 _KINDS_WITH_GRACE: Final = Kind.PROGRAM, Kind.MODEL, Kind.SCRIPT
-_TRANSIENT_KINDS: Final = Kind.WORKING_COPY, Kind.QUEUE
-"""Kinds without a retention period, because keeping them would save no transfer."""
+_TRANSIENT_KINDS: Final = Kind.WORKING_COPY, Kind.QUEUE, Kind.PROJECT_COPY
+"""Kinds that are evicted first, because keeping them saves few transfers."""
 
 _PINS: Final = "pins"
 _TEMPORARY: Final = ".tmp-"
@@ -318,7 +319,7 @@ class LocalStore:
     def remove_leftovers(self) -> None:
         """Delete the temporary files of an earlier process. Call it before any write."""
         parents = {"", *(f"{kind}/" for kind in Kind), *(f"{Path(kind).parent}/" for kind in Kind)}
-        for parent in parents - {f"{Kind.WORKING_COPY}/"}:
+        for parent in parents - {f"{Kind.WORKING_COPY}/", f"{Kind.PROJECT_COPY}/"}:
             for path in self.state_dir.glob(f"{parent}{_TEMPORARY}*"):
                 remove_tree(path)
 
@@ -326,12 +327,17 @@ class LocalStore:
 
     def _remove(self, entry: Entry, pins: dict[str, frozenset[Entry]] | None) -> bool:
         """Delete an entry, unless the explicit pins are no longer ``pins``."""
-        path = self.path(entry)
+        path, is_project_copy = self.path(entry), kind_of(entry) is Kind.PROJECT_COPY
         with self._pin_lock:
             if pins != self._pins:
                 return False
-            with suppress(OSError):  # on a full disk, the entry is deleted in place
-                path = path.rename(_temporary_path(path.parent))
+            if not is_project_copy:
+                with suppress(OSError):  # on a full disk, the entry is deleted in place
+                    path = path.rename(_temporary_path(path.parent))
+        if is_project_copy:
+            with suppress(OSError):
+                ProjectCopy(path.parent).evict()
+            return True
         link = path if kind_of(entry) is Kind.WORKING_COPY else path / Path(Kind.WORKING_COPY).name
         if link.is_symlink():
             remove_working_copy(link.resolve(), manifest_in(link.parent))

@@ -43,7 +43,7 @@ class AttemptProcess:
             variables |= dict.fromkeys(THREAD_CAPS, str(context.worker_threads))
         try:
             make_parents(self.files.path)
-            self.files.released.unlink(missing_ok=True)
+            self.files.run_results.released.unlink(missing_ok=True)
             if environment.warning:
                 text = f"warning: {context.member.name} {environment.warning}"
                 self.files.outputs[1].write_bytes(marked(text))
@@ -73,7 +73,9 @@ class AttemptProcess:
             if (outcome := self.files.read_outcome()) is not None:
                 return outcome
         error = self.files.log.read_text(errors="replace").strip().rpartition("\n")[2]
-        reason = f"its files stay in {self.files.files} there, as they cannot be listed: {error}"
+        reason = (
+            f"its files cannot be listed, and stay below {self.files.run.parent} there: {error}"
+        )
         return AttemptOutcome(Ending.LOST, as_reason(reason))
 
     def _is_alive(self) -> bool:

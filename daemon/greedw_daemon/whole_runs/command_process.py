@@ -7,7 +7,7 @@ import signal
 import subprocess
 import termios
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,9 +17,12 @@ import psutil
 
 from greedw_daemon.runs import emergency_space
 from greedw_daemon.system.parent_death import die_with_parent
+from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.directories import RUN_MARK, HostedFiles
 from greedw_daemon.whole_runs.path_lists import WholeCommand
+from greedw_daemon.whole_runs.translation import OutputTranslator
 from greedw_daemon.worker.hosting.masking import CredentialMask
+from greedw_p2p.programs.marked_lines import marked
 
 STOP_S: Final = 20.0
 """Time between SIGTERM and SIGKILL, in which a script may save a checkpoint."""
@@ -28,6 +31,7 @@ _IDLE_S: Final = 10.0
 _IDLE_CPU_S: Final = 0.3
 """Background processes continue the run while they compute. Idle ones, such as a server, end."""
 
+_WARNING_S: Final = 10.0
 _POLL_S: Final = 0.1
 _READ_BYTES: Final = 2**16
 _LAST_READS_MAX: Final = 256
@@ -37,7 +41,11 @@ class _RecordedStream:
     """One stream. It is a pseudo-terminal if the user's is a terminal, for progress bars."""
 
     def __init__(
-        self, path: Path, window: tuple[int, int] | None, credentials: Mapping[str, bytes]
+        self,
+        path: Path,
+        window: tuple[int, int] | None,
+        credentials: Mapping[str, bytes],
+        root: str,
     ) -> None:
         self.source, self.sink = os.pipe() if window is None else _open_terminal(window)
         self.loss = ""
@@ -45,15 +53,19 @@ class _RecordedStream:
         self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._mask = CredentialMask()
         self._mask.add(credentials.items())
+        self._paths = OutputTranslator(root)
 
     def fileno(self) -> int:
         return self.source
 
     def copy(self) -> None:
-        self._write(self._mask.output(os.read(self.source, _READ_BYTES)))
+        self._write(self._paths.output(self._mask.output(os.read(self.source, _READ_BYTES))))
+
+    def warn(self, text: str) -> None:
+        self._write(marked(f"warning: {single_line(text)}"))
 
     def finish(self) -> None:
-        self._write(self._mask.rest())
+        self._write(self._paths.output(self._mask.rest()) + self._paths.rest())
         with suppress(OSError):
             os.fsync(self._file)
 
@@ -69,12 +81,13 @@ class HostedCommand:
     """One start of a command. ``warnings`` are for the run's closing lines."""
 
     def __init__(
-        self, files: HostedFiles, command: WholeCommand, credentials: Mapping[str, bytes]
+        self, files: HostedFiles, command: WholeCommand, credentials: Mapping[str, bytes], root: str
     ) -> None:
+        """The output loses the ``root`` of the project's copy, and so has the user's paths."""
         self.warnings: list[str] = []
         self._files = files
         self._streams = [
-            _RecordedStream(path, command.window if is_terminal else None, credentials)
+            _RecordedStream(path, command.window if is_terminal else None, credentials, root)
             for path, is_terminal in zip(files.outputs, command.terminals, strict=False)
         ]
         self._umask = command.umask
@@ -86,8 +99,17 @@ class HostedCommand:
         """Whether the processes have been told to end."""
         return self._kill_s < math.inf
 
-    def run(self, arguments: Sequence[str], directory: str, variables: Mapping[str, str]) -> int:
-        """Return the command's status once its first process has exited; raises OSError."""
+    def run(
+        self,
+        arguments: Sequence[str],
+        directory: str,
+        variables: Mapping[str, str],
+        find_warning: Callable[[], str],
+    ) -> int:
+        """Return the command's status once its first process has exited; raises OSError.
+
+        The output of a long command gets the first result of ``find_warning`` that is not empty.
+        """
         process = subprocess.Popen(  # noqa: S603 - the owner permits the programs of this member
             arguments,
             cwd=directory,
@@ -98,8 +120,15 @@ class HostedCommand:
             umask=self._umask,
             preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - there is no thread
         )
+        check_s = time.monotonic() + _WARNING_S
         while process.poll() is None:
             self._poll()
+            if time.monotonic() < check_s:
+                continue
+            check_s = time.monotonic() + _WARNING_S
+            if warning := find_warning():
+                self._streams[-1].warn(warning)
+                check_s = math.inf
         return process.returncode
 
     def finish(self) -> None:
@@ -112,7 +141,7 @@ class HostedCommand:
             if time.monotonic() > active_s + _IDLE_S and not self.is_terminated:
                 self.warnings.append("its idle background processes were ended")
                 self.terminate()
-            self._files.report_progress("the background processes of its command")
+            self._files.activity.progress("the background processes of its command")
             scan_s = time.monotonic() + 3 * _POLL_S
             while time.monotonic() < scan_s:
                 self._poll()

@@ -7,23 +7,37 @@
                          results      the host's list
                          files/       the fetched results, until they are delivered
                          receipt      the outcome of the delivery, as text
+                         activity     the progress of the delivery
+                         undelivered/ the results that the project's file system cannot hold
 
     hosted/queue                      the host's ``HostQueue``
-           <run>.<origin>/files/      the copy of the project; after an attempt, only the results
+           <run>.<origin>/files/      the results of the run's newest attempt
                           results     their list
+                          project     the key of the project's directory
                           released    marks results that the origin has, and that serve a resume
                           <attempt>/  the output, and the supervisor's records
+           projects/<key>/            the directory in which the commands run (``project_copies``)
+           spare/<key>.<random>/      files for later runs (``spare_files``)
 """
 
 import fcntl
+import hashlib
 import os
-import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
-from greedw_daemon.cluster.state_files import read_file
-from greedw_daemon.whole_runs.path_lists import COMMAND_FILE, PATHS_FILE, PathList, WholeCommand
+from greedw_daemon.cluster.state_files import read_file, write_file
+from greedw_daemon.store.entries import project_copy_entry
+from greedw_daemon.store.project_copies import ProjectCopy
+from greedw_daemon.whole_runs.activity import ActivityFile
+from greedw_daemon.whole_runs.path_lists import (
+    COMMAND_FILE,
+    PATHS_FILE,
+    PathKind,
+    PathList,
+    PathState,
+    WholeCommand,
+)
 from greedw_p2p.errors import MalformedMessageError, StateDirError
 from greedw_p2p.ids import short
 from greedw_p2p.record import RecordT, unpack
@@ -36,12 +50,12 @@ SENT: Final = "sent"
 HOSTED: Final = "hosted"
 QUEUE_FILE: Final = f"{HOSTED}/queue"
 RELEASED_FILE: Final = "released"
+UNDELIVERED: Final = "undelivered"
 
 RUN_MARK: Final = "_GREEDW_WHOLE_RUN"
 """The variable with a run's directory, which identifies its processes in any session."""
 
-_ACTIVITY_BYTES: Final = 512
-_ACTIVITY_INTERVAL_S: Final = 1.0
+_KEY_BYTES: Final = 6
 
 
 class SentFiles:
@@ -56,6 +70,8 @@ class SentFiles:
         self.results: Final = self.path / "results"
         self.files: Final = self.path / "files"
         self.receipt: Final = self.path / "receipt"
+        self.undelivered: Final = self.path / UNDELIVERED
+        self.activity: Final = ActivityFile(self.path / "activity")
 
     @classmethod
     def of(cls, state_dir: Path, run: SentRun) -> Self:
@@ -67,6 +83,38 @@ class SentFiles:
         return (read_file(self.receipt) or b"").decode(errors="backslashreplace")
 
 
+class RunResults:
+    """A directory on the host with results and their list."""
+
+    def __init__(self, path: Path) -> None:
+        self.path: Final = path
+        self.files: Final = path / "files"
+        self.list: Final = path / "results"
+        self.released: Final = path / RELEASED_FILE
+        self._key: Final = path / "project"
+
+    def read_list(self) -> PathList:
+        """Return the list; raises OSError and MalformedMessageError."""
+        return unpack(self.list.read_bytes(), PathList)
+
+    def present_states(self) -> dict[bytes, PathState]:
+        """Return the listed results, if any, without those that the owner has deleted."""
+        root = bytes(self.files)
+        return {
+            state.path: state
+            for state in (self.read_list().states if self.list.exists() else ())
+            if state.kind is PathKind.ABSENT or os.path.lexists(root + state.path)
+        }
+
+    def read_key(self) -> str:
+        """Return the key of the project; empty for a run of 0.7.0. Raises StateDirError."""
+        return (read_file(self._key) or b"").decode()
+
+    def write_key(self, key: str) -> None:
+        """Record the project; raises StateDirError."""
+        write_file(self._key, key.encode())
+
+
 class HostedFiles:
     """The host's files of one attempt. Its supervisor holds a lock on ``path``."""
 
@@ -74,22 +122,28 @@ class HostedFiles:
         self.path: Final = path
         self.run: Final = path.parent
         self.state_dir: Final = self.run.parent.parent
-        self.files: Final = self.run / "files"
-        self.results: Final = self.run / "results"
-        self.released: Final = self.run / RELEASED_FILE
+        self.run_results: Final = RunResults(self.run)
         self.outputs: Final = path / "stdout", path / "stderr"
         self.outcome: Final = path / "outcome"
         self.baseline: Final = path / "baseline"
         self.log: Final = path / "log"
         self.stop_request: Final = path / "stop"
-        self._activity: Final = path / "activity"
-        self._next_activity_s: float | None = None
+        self.unfinished: Final = path / "unfinished"
+        self.collected: Final = path / "collected"
+        self.activity: Final = ActivityFile(path / "activity")
+        """The supervisor's current work; empty while the command runs."""
 
     @classmethod
     def of(cls, state_dir: Path, attempt: AttemptId) -> Self:
         """Return an attempt's files."""
         run = f"{attempt.run}.{short(attempt.origin)}"
         return cls(state_dir.resolve() / HOSTED / run / str(attempt.number))
+
+    def project_copy(self, project: bytes) -> ProjectCopy:
+        """Return the directory for a project of this attempt's origin."""
+        identity = os.fsencode(self.run.suffix) + project
+        key = f"copy-{hashlib.blake2b(identity, digest_size=_KEY_BYTES).hexdigest()}"
+        return ProjectCopy((self.state_dir / project_copy_entry(key)).parent)
 
     def interrupt_request(self, number: int) -> Path:
         """Return the file that asks for one SIGINT. An empty file needs no free block."""
@@ -112,28 +166,6 @@ class HostedFiles:
     def output_bytes(self) -> tuple[int, int]:
         """Return the sizes of the two streams."""
         return size_of(self.outputs[0]), size_of(self.outputs[1])
-
-    def read_activity(self) -> str:
-        """Return the supervisor's current work; empty while the command runs."""
-        with suppress(OSError):
-            return self._activity.read_bytes().decode(errors="replace").strip()
-        return ""
-
-    def report_activity(self, text: str) -> None:
-        """Overwrite the activity in place, which also works on a full disk."""
-        self._next_activity_s = None
-        content = text.encode(errors="replace")[:_ACTIVITY_BYTES].ljust(_ACTIVITY_BYTES)
-        with suppress(OSError):
-            self._activity.touch()
-            with self._activity.open("r+b") as file:
-                file.write(content)
-
-    def report_progress(self, text: str) -> None:
-        """Like ``report_activity``, but at intervals, and not for work that ends at once."""
-        if self._next_activity_s is not None and time.monotonic() >= self._next_activity_s:
-            self.report_activity(text)
-        if self._next_activity_s is None:
-            self._next_activity_s = time.monotonic() + _ACTIVITY_INTERVAL_S
 
 
 def sent_record_path(state_dir: Path, run: str) -> Path:
@@ -168,8 +200,12 @@ def program_files(state_dir: Path, program: StoredBytes) -> Path:
 
 def read_submission(state_dir: Path, submission: Submission) -> tuple[WholeCommand, PathList]:
     """Return a run's command and project; raises OSError and MalformedMessageError."""
-    paths = _packed_file(state_dir, submission.project, PATHS_FILE)
-    return read_command(state_dir, submission), PathList.decode(paths)
+    return read_command(state_dir, submission), read_project(state_dir, submission)
+
+
+def read_project(state_dir: Path, submission: Submission) -> PathList:
+    """Return a run's snapshot; raises OSError and MalformedMessageError."""
+    return PathList.decode(_packed_file(state_dir, submission.project, PATHS_FILE))
 
 
 def read_command(state_dir: Path, submission: Submission) -> WholeCommand:

@@ -1,11 +1,11 @@
 """The host's side: it stores the queue, and does the work that each attempt's phase needs."""
 
 import asyncio
-import os
 import time
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -31,10 +31,13 @@ from greedw_daemon.whole_runs.directories import (
     QUEUE_FILE,
     RELEASED_FILE,
     HostedFiles,
+    RunResults,
     read_host_queue,
 )
 from greedw_daemon.whole_runs.path_lists import PathList
-from greedw_daemon.whole_runs.preparation import PreparedRun, RunPreparer
+from greedw_daemon.whole_runs.preparation import PreparedRun, RunPreparer, Turn
+from greedw_daemon.whole_runs.spare_files import give_up
+from greedw_daemon.whole_runs.workspace import move_tree
 from greedw_p2p.errors import DataSetError, PeerError, StateDirError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.record import pack
@@ -56,6 +59,7 @@ from greedw_p2p.whole_runs.records import (
 )
 
 _EXPIRY_INTERVAL_S: Final = 3600
+_EXPIRED: Final = ".expired-"
 
 log = get_logger()
 
@@ -77,6 +81,7 @@ class RunHost:
         self._cleaned: set[AttemptId] = set()
         self._process: AttemptProcess | None = None
         self._write_error = ""
+        self._cleaning = asyncio.Lock()
         if (running := self.queue.running) is not None:
             self._process = AttemptProcess(running.order, context)
             context.device.whole_run = running.id.run
@@ -130,6 +135,7 @@ class RunHost:
 
     def check_results(self) -> None:
         """Look for the results again, because the owner may have removed them."""
+        self._preparer.doubt_own_files()
         for attempt in self.queue.attempts:
             if attempt.phase is HostPhase.ENDED:
                 self.work.forget(_key_of(attempt))
@@ -139,7 +145,7 @@ class RunHost:
         problem = "" if error is None else as_reason(f"a retry after an error: {explained(error)}")
         if attempt.phase is HostPhase.RUNNING and self._process is not None:
             files = self._process.files
-            activity = files.read_activity()
+            activity = files.activity.read()
             return AttemptProgress(attempt.id, problem or activity, files.output_bytes())
         activity = as_reason(self._preparer.activity_of(attempt.id))
         return AttemptProgress(attempt.id, activity or problem)
@@ -168,12 +174,13 @@ class RunHost:
             self._context.device.whole_run = running.id.run
             self._process = AttemptProcess(running.order, self._context)
             self._process.start(self._prepared[running.id])
+            self._preparer.doubt_own_files()
         elif before is not None and queue.running is None:
             log.info("whole run ended", run=before.id.run)
             self._process = None
         listed = {one.id for one in queue.attempts}
         waiting = {one.id for one in queue.attempts if one.phase <= HostPhase.QUEUED}
-        self._preparer.retain(waiting)
+        self._preparer.retain(waiting, None if queue.running is None else queue.running.id)
         self._prepared = {one: run for one, run in self._prepared.items() if one in waiting}
         self._outcomes = {one: end for one, end in self._outcomes.items() if one in listed}
         self._cleaned &= listed
@@ -194,10 +201,10 @@ class RunHost:
 
     async def _prepare(self, attempt: HostedAttempt) -> None:
         await self._pin(attempt.order)
+        async with self._cleaning:  # the project may have the results that are being released
+            pass
         try:
-            prepared = await self._preparer.prepare(
-                attempt.order, lambda: self._process is not None
-            )
+            prepared = await self._preparer.prepare(attempt.order, partial(self._turn, attempt.id))
         except DataSetError as error:
             if isinstance(error.__cause__, PeerError):
                 raise error.__cause__ from None
@@ -206,6 +213,12 @@ class RunHost:
             self._outcomes[attempt.id] = AttemptOutcome(Ending.REFUSED, explained(error))
         else:
             self._prepared[attempt.id] = prepared
+
+    def _turn(self, attempt: AttemptId) -> Turn:
+        if self._process is not None:
+            return Turn.BUSY
+        waiting = (one.id for one in self.queue.attempts if one.phase <= HostPhase.QUEUED)
+        return Turn.NEXT if next(waiting, None) == attempt else Turn.LATER
 
     async def _watch(self, order: RunOrder) -> None:
         assert self._process is not None, "a running attempt has a process"
@@ -231,9 +244,8 @@ class RunHost:
             store.server.withdraw(*served_as(attempt.order, name))
         files = HostedFiles.of(self._context.state_dir, attempt.id)
         if (outcome := attempt.outcome) is not None and outcome.results is not None:
-            await asyncio.to_thread(remove_tree, files.run if outcome.is_success else files.path)
-            with suppress(OSError):
-                files.released.touch()
+            async with self._cleaning:
+                await asyncio.to_thread(_release, files, is_success=outcome.is_success)
         store.release(_pin_owner(attempt.id))
         self._cleaned.add(attempt.id)
 
@@ -244,9 +256,10 @@ class RunHost:
         used = {HostedFiles.of(state_dir, one.id).run.name for one in self.queue.attempts}
         for marker in list((state_dir / HOSTED).glob(f"[!.]*/{RELEASED_FILE}")):
             if (run := marker.parent).name not in used and marker.stat().st_mtime < oldest_s:
-                run.rename(run.with_name(f".expired-{run.name}"))
-        for run in list((state_dir / HOSTED).glob(".expired-*")):
-            await asyncio.to_thread(remove_tree, run)
+                run.rename(run.with_name(f"{_EXPIRED}{run.name}"))
+                self._preparer.doubt_own_files()
+        for run in list((state_dir / HOSTED).glob(f"{_EXPIRED}*")):
+            await asyncio.to_thread(_remove_expired, run)
 
     async def _pin(self, order: RunOrder) -> None:
         pin = _pin_owner(order.attempt), entries_of(order.submission)
@@ -266,11 +279,26 @@ class RunHost:
             self._context.store.server.offer(*served_as(order, name), stream)
 
 
+def _release(files: HostedFiles, *, is_success: bool) -> None:
+    remove_tree(files.path)
+    if is_success:
+        give_up(files.run_results, keeps_spare=True)
+        return
+    with suppress(OSError):
+        files.run_results.released.touch()
+
+
+def _remove_expired(run: Path) -> None:
+    give_up(RunResults(run), keeps_spare=False)
+    move_tree(bytes(run), bytes(run.with_name(run.name.removeprefix(_EXPIRED))))
+
+
 def _result_streams(files: HostedFiles) -> tuple[DataStream, DataStream]:
-    packed = files.results.read_bytes()
-    results = PathList.decode(packed).files()
-    contents = ((os.fsencode(f"{files.files}{name}"), 0, one.nbytes) for name, one in results)
-    return DataStream([(bytes(files.results), 0, len(packed))]), DataStream(contents)
+    run = files.run_results
+    packed, root = run.list.read_bytes(), bytes(run.files)
+    results = PathList.decode(packed).states
+    contents = ((root + one.path, 0, one.content.nbytes) for one in results if one.content)
+    return DataStream([(bytes(run.list), 0, len(packed))]), DataStream(contents)
 
 
 def _key_of(attempt: HostedAttempt) -> Hashable:

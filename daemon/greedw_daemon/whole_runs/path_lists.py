@@ -1,6 +1,7 @@
 """The description of a command, and the lists of a project's files and of a run's results."""
 
 import os
+import re
 import stat
 from collections.abc import Callable, Collection, Iterable
 from enum import IntEnum
@@ -21,7 +22,11 @@ PATHS_FILE: Final = ".greedw-paths"
 RESULTS_DIRECTORY: Final = "greedw-runs"
 """The directory in a project for the results that stay staged, and for replaced files."""
 
+RECOVERED: Final = b"/.greedw-recovered"
+"""The directory among a run's results for the files that a run on another device has written."""
+
 _SINGLE_SYNCS_MAX: Final = 64
+_WRONG_PART: Final = re.compile(rb"\0|/\.{0,2}(?:/|\Z)")
 
 
 class PathKind(IntEnum):
@@ -76,11 +81,19 @@ class PathState(Record, frozen=True, gc=False):
         """Compare two states without their paths, times and permissions."""
         return (self.kind, self.content, self.target) == (other.kind, other.content, other.target)
 
-    def apply_attributes(self, path: str) -> None:
+    def apply_attributes(self, path: str | bytes) -> None:
         """Give a file or a directory this state's permissions and time; raises OSError."""
-        own = stat.S_IRWXU if self.kind is PathKind.DIRECTORY else stat.S_IRUSR
         os.utime(path, ns=(self.modified_ns, self.modified_ns))
-        os.chmod(path, self.mode | own)
+        os.chmod(path, self._usable_mode)
+
+    def has_attributes_of(self, status: os.stat_result) -> bool:
+        """Return whether ``apply_attributes`` would change nothing. A link has none."""
+        found = stat.S_IMODE(status.st_mode), status.st_mtime_ns
+        return self.kind is PathKind.LINK or found == (self._usable_mode, self.modified_ns)
+
+    @property
+    def _usable_mode(self) -> int:
+        return self.mode | (stat.S_IRWXU if self.kind is PathKind.DIRECTORY else stat.S_IRUSR)
 
 
 class PathList(Record, frozen=True):
@@ -111,6 +124,10 @@ class PathList(Record, frozen=True):
         """Return the states by their paths."""
         return {state.name: state for state in self.states}
 
+    def by_path(self) -> dict[bytes, PathState]:
+        """Return the states by their encoded paths."""
+        return {state.path: state for state in self.states}
+
     def files(self) -> list[tuple[str, FileContent]]:
         """Return the regular files, in the order in which results are sent."""
         return [(state.name, state.content) for state in self.states if state.content is not None]
@@ -125,6 +142,8 @@ class WholeCommand(Record, frozen=True):
             host has them.
         terminals: whether each stream is a terminal. A single stream has both kinds of output.
         window: the terminal's rows and columns.
+        words: the command as the user has typed it.
+        task: equal for the runs of a sweep, and different for a training and its evaluation.
     """
 
     project: bytes
@@ -139,6 +158,8 @@ class WholeCommand(Record, frozen=True):
     umask: int
     user: int
     is_detached: bool
+    words: tuple[bytes, ...] = ()
+    task: bytes = b""
 
 
 def sync_paths(paths: Collection[str], top: Path) -> None:
@@ -161,5 +182,4 @@ def _sync(path: Path, sync: Callable[[int], None]) -> None:
 
 
 def _is_plain(path: bytes) -> bool:
-    first, *parts = path.split(b"/")
-    return not first and bool(parts) and b"\0" not in path and {b"", b".", b".."}.isdisjoint(parts)
+    return path.startswith(b"/") and not _WRONG_PART.search(path)

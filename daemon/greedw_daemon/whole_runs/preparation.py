@@ -6,27 +6,30 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
-from typing import Final
 
-from greedw_daemon.datasets.program_data import ProgramData, ProgramDataCopy
 from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.programs.environments.client import BuildRequest, build_environment
 from greedw_daemon.programs.files import programs_forbidden
-from greedw_daemon.store.download import DataDownload
-from greedw_daemon.store.entries import data_entry
-from greedw_daemon.store.packs import STREAM
-from greedw_daemon.store.server import file_key
 from greedw_daemon.system.user_session import outliving_logout
-from greedw_daemon.whole_runs.context import WholeRunContext, share_text
+from greedw_daemon.whole_runs.context import WholeRunContext
+from greedw_daemon.whole_runs.project_download import OwnFiles, ProjectDownload
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import Cause, DataSetError, PeerError
-from greedw_p2p.limits import KIB
-from greedw_p2p.shipping.manifest import DataManifest
 from greedw_p2p.shipping.packages import PackageList, read_package_list
 from greedw_p2p.whole_runs.records import AttemptId, RunOrder
 
-_BLOCK_BYTES: Final = 4 * KIB
+
+class Turn(Enum):
+    """An attempt's place in its host's queue."""
+
+    NEXT = auto()
+    """No other attempt changes the project's directory before it, so it can rely on those files."""
+
+    LATER = auto()
+    BUSY = auto()
+    """A command is running, so the room for another copy is checked only at its turn."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +43,16 @@ class RunEnvironment:
 
 @dataclass(frozen=True, slots=True)
 class PreparedRun:
-    """A run that can start. ``launcher`` starts Python outside the daemon's service."""
+    """A run that can start. ``launcher`` starts Python outside the daemon's service.
+
+    A run that relies on the host's own files is prepared only for their ``generation``.
+    """
 
     environment: RunEnvironment
     credentials: Mapping[str, bytes]
     copy_bytes: int
     launcher: list[str]
+    generation: int | None = None
 
 
 @dataclass(slots=True)
@@ -54,15 +61,13 @@ class _SharedWork:
 
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     attempts: set[AttemptId] = field(default_factory=set[AttemptId])
-    download: ProgramDataCopy | None = None
+    download: ProjectDownload | None = None
     installation: JobEnvironment | None = None
-    copy_bytes: int | None = None
     environment: RunEnvironment | None = None
 
     def activity(self) -> str:
-        if (copy := self.download) is not None:
-            done = copy.missing_bytes - copy.remaining_bytes
-            return f"its files: {share_text(done, copy.missing_bytes)}"
+        if self.download is not None:
+            return self.download.activity()
         step = "" if self.installation is None else self.installation.activity
         return step and f"its packages: {step}"
 
@@ -75,11 +80,11 @@ class RunPreparer:
         self._shared = defaultdict[object, _SharedWork](_SharedWork)
         self._launcher: list[str] = []
         self._launcher_lock = asyncio.Lock()
+        self._generation = 0
+        self._relying: set[AttemptId] = set()
 
-    async def prepare(self, order: RunOrder, has_copy: Callable[[], bool]) -> PreparedRun:
+    async def prepare(self, order: RunOrder, turn: Callable[[], Turn]) -> PreparedRun:
         """Prepare an attempt whose entries are pinned. Stored files need no other node.
-
-        While another attempt ``has_copy``, the room for this one's is checked only at its turn.
 
         Raises:
             PeerError: the origin does not deliver a file or a credential now.
@@ -90,27 +95,34 @@ class RunPreparer:
             raise programs_forbidden(context.member.name)
         command = await context.programs.fetch_whole(attempt, order.submission.command)
         environment = await self._provide_environment(attempt, command.directory)
-        copy_bytes = await self._provide_project(order)
-        if not has_copy():
-            await asyncio.to_thread(context.store.make_room, copy_bytes)
+        copy_bytes, generation = await self._provide_project(order, turn)
         credentials = await self._credentials(order)
         async with self._launcher_lock:
             if not self._launcher:
                 self._launcher = await asyncio.to_thread(outliving_logout, [sys.executable])
-        return PreparedRun(environment, credentials, copy_bytes, self._launcher)
+        return PreparedRun(environment, credentials, copy_bytes, self._launcher, generation)
 
     def is_current(self, attempt: AttemptId, prepared: PreparedRun) -> bool:
-        """Return whether the permission, the environment and the disk space are still there."""
+        """Return whether the permission, the environment, the files and the room still exist."""
+        if prepared.generation not in {None, self._generation}:
+            return False
         has_room = self._context.store.room() >= prepared.copy_bytes
         return self._is_permitted(attempt) and has_room and _exists(prepared.environment)
+
+    def doubt_own_files(self) -> None:
+        """Note that files outside the store may have changed."""
+        self._generation += 1
 
     def activity_of(self, attempt: AttemptId) -> str:
         """Return the work that an attempt waits for; may be empty."""
         own = (one for one in self._shared.values() if attempt in one.attempts)
         return next((one.activity() for one in own if one.lock.locked()), "")
 
-    def retain(self, attempts: Collection[AttemptId]) -> None:
+    def retain(self, attempts: Collection[AttemptId], running: AttemptId | None) -> None:
         """Forget the work that no waiting attempt needs, since its files may be evicted."""
+        for attempt in self._relying - {*attempts, running}:
+            self._relying.discard(attempt)
+            self._context.store.release(_pin_owner(attempt))
         for key, shared in list(self._shared.items()):
             shared.attempts.intersection_update(attempts)
             if not shared.attempts:
@@ -131,38 +143,30 @@ class RunPreparer:
                 f"and run there: greedw run --attach {order.attempt.run}"
             ) from error
 
-    async def _provide_project(self, order: RunOrder) -> int:
-        """Store a project's data, and return the disk space of a copy."""
+    async def _provide_project(
+        self, order: RunOrder, turn: Callable[[], Turn]
+    ) -> tuple[int, int | None]:
+        """Return the disk space of the files to copy, and the generation that it relies on."""
+        store, attempt = self._context.store, order.attempt
         shared = self._shared[order.submission.project]
-        shared.attempts.add(order.attempt)
+        shared.attempts.add(attempt)
         async with shared.lock:
-            if shared.copy_bytes is None:
-                shared.copy_bytes = await self._download(order, shared)
-            return shared.copy_bytes
-
-    async def _download(self, order: RunOrder, shared: _SharedWork) -> int:
-        context, store = self._context, self._context.store
-        origin, digest = order.attempt.origin, order.submission.project.digest
-        program = await context.programs.fetch_whole(order.attempt, order.submission.project)
-        manifest = await asyncio.to_thread(DataManifest.decode, program.manifest)
-        if not context.is_on_this_machine(origin):
-            store.check_size(manifest.nbytes)
-        data = ProgramData(digest, program.manifest, program.directory)
-        copy = await asyncio.to_thread(ProgramDataCopy, store, data, is_upload=True)
-        total = copy.remaining_bytes
-        if total and origin == context.me.node:
-            raise DataSetError("its files are no longer stored", hint="submit the run again")
-        copy_bytes = manifest.nbytes + len(manifest.files) * _BLOCK_BYTES
-        shared.download = copy
-        with store.pinning(*copy.packs):
-            await asyncio.to_thread(copy.reserve)
-            download = DataDownload(context.fetch, origin, is_busy=lambda: False)
-            key = file_key(data_entry(digest), STREAM)
-            await download.run(key, copy.stream_bytes, copy.ranges, copy.write, lambda: None)
-            if total:
-                await asyncio.to_thread(store.sync, copy.packs)
-        shared.download = None
-        return copy_bytes
+            shared.download = download = shared.download or ProjectDownload(order, self._context)
+            own = await asyncio.to_thread(OwnFiles, self._context.state_dir, order)
+            generation = self._generation
+            is_next = turn() is Turn.NEXT
+            if turn() is not Turn.BUSY:
+                self._relying.add(attempt)
+                store.pin(_pin_owner(attempt), own.entries)
+            is_stored = await download.complete(own, may_rely=is_next)
+        copy_bytes = download.copy_bytes
+        if turn() is Turn.BUSY:
+            return copy_bytes, None if is_stored else generation
+        if is_stored and store.room() >= copy_bytes:
+            return copy_bytes, None
+        copy_bytes = await asyncio.to_thread(own.bytes_to_copy)
+        await asyncio.to_thread(store.make_room, copy_bytes)
+        return copy_bytes, generation
 
     async def _provide_environment(self, attempt: AttemptId, directory: Path) -> RunEnvironment:
         packages = await asyncio.to_thread(read_package_list, directory)
@@ -188,6 +192,10 @@ async def _build(job: JobEnvironment, directory: Path, packages: PackageList) ->
             raise job.explain(error) from error
     warning = ", and ".join(filter(None, (job.warning, *differences[-1:])))
     return RunEnvironment(job.resources, job.base or sys.executable, warning)
+
+
+def _pin_owner(attempt: AttemptId) -> str:
+    return f"copy for {attempt.origin} {attempt.run} {attempt.number}"
 
 
 def _exists(environment: RunEnvironment) -> bool:

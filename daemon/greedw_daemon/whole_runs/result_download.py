@@ -6,9 +6,9 @@ host's list cannot lead out of the attempt's directory.
 
 import asyncio
 import os
+import time
 from collections import deque
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from greedw_daemon.store.download import DataDownload
@@ -32,12 +32,13 @@ from greedw_p2p.whole_runs.records import StoredBytes
 from greedw_p2p.whole_runs.sent_run import SentRun
 
 _BLOCK_BYTES: Final = 4 * KIB
+_QUIET_S: Final = 1.5
 
 
 class _MissingPart(NamedTuple):
     """The end of a file, from ``offset`` on. ``start`` is its position in the served stream."""
 
-    path: Path
+    path: str
     offset: int
     start: int
     nbytes: int
@@ -48,39 +49,62 @@ class ResultDownload:
 
     def __init__(self, run: SentRun, context: WholeRunContext) -> None:
         assert run.host is not None, "the attempt has started"
-        self.progress = ""
+        self._progress = ""
+        self._shown_s = time.monotonic() + _QUIET_S
         self._order = run.order
         self._store = context.store
         self._files = SentFiles.of(context.state_dir, run)
         fetch = context.store.server.read_offered if run.host == context.me.node else context.fetch
         self._download = DataDownload(fetch, run.host, is_busy=lambda: False)
 
+    @property
+    def progress(self) -> str:
+        """The current step with the results; empty for a transfer that has just begun."""
+        return self._progress if time.monotonic() >= self._shown_s else ""
+
     async def copy_output(self, sizes: tuple[int, int]) -> None:
         """Extend the two streams to these sizes."""
         for name, path, nbytes in zip(STREAM_NAMES, self._files.outputs, sizes, strict=True):
-            await self._complete(name, [(path, nbytes)], GROWING_BYTES)
+            await self._complete(name, [(str(path), nbytes)], GROWING_BYTES)
 
     async def copy_results(self, listed: StoredBytes) -> None:
         """Store and verify the results, and make them durable together with the output."""
         files = self._files
         if listed.nbytes > UNPACKED_BYTES_MAX:
             raise PeerError(f"the list of results has {listed.nbytes:,} bytes, which is too long")
-        await self._complete(LIST_NAME, [(files.results, listed.nbytes)])
+        await self._complete(LIST_NAME, [(str(files.results), listed.nbytes)])
         results = await asyncio.to_thread(self._read_list, listed)
         await self._complete(CONTENTS_NAME, [(path, one.nbytes) for path, one in results])
-        await asyncio.to_thread(_verify, results)
-        paths = [*(path for path, _ in results), files.results, *files.outputs]
-        await asyncio.to_thread(sync_paths, list(map(str, paths)), files.state_dir)
+        await asyncio.to_thread(self._verify, results)
+        paths = [*(path for path, _ in results), *map(str, (files.results, *files.outputs))]
+        self._progress = "writing them to the disk"
+        await asyncio.to_thread(sync_paths, paths, files.state_dir)
 
-    def _read_list(self, listed: StoredBytes) -> list[tuple[Path, FileContent]]:
+    def _verify(self, results: Sequence[tuple[str, FileContent]]) -> None:
+        total = sum(content.nbytes for _, content in results)
+        done = 0
+
+        def count(nbytes: int) -> None:
+            nonlocal done
+            done += nbytes
+            self._progress = f"verifying {share_text(done, total)}"
+
+        damaged = [path for path, content in results if hash_file(path, count) != content]
+        for path in damaged:
+            os.unlink(path)
+        if damaged:
+            name = os.path.basename(damaged[0])
+            raise PeerError(f"the received bytes of {name} do not match its digest")
+
+    def _read_list(self, listed: StoredBytes) -> list[tuple[str, FileContent]]:
         packed = self._files.results.read_bytes()
         if digest_of(packed) != listed.digest:
             self._files.results.unlink()
             raise PeerError("the received list of results does not match its digest")
-        results = PathList.decode(packed).files()
-        return [(Path(f"{self._files.files}{name}"), content) for name, content in results]
+        results, top = PathList.decode(packed).files(), str(self._files.files)
+        return [(top + name, content) for name, content in results]
 
-    async def _complete(self, name: str, files: Sequence[tuple[Path, int]], total: int = 0) -> None:
+    async def _complete(self, name: str, files: Sequence[tuple[str, int]], total: int = 0) -> None:
         """Fetch the missing ends of some files, which the host serves as one stream."""
         missing = await asyncio.to_thread(self._missing_parts, files)
         total = total or sum(nbytes for _, nbytes in files)
@@ -95,12 +119,12 @@ class ResultDownload:
             self._store.make_room(len(content), is_record=name != CONTENTS_NAME)
             _write_parts(missing, content)
             done += len(content)
-            self.progress = share_text(done, total) if name == CONTENTS_NAME else ""
+            self._progress = share_text(done, total) if name == CONTENTS_NAME else ""
 
         key = file_key(*served_as(self._order, name))
         await self._download.run(key, total, ranges, write, lambda: None)
 
-    def _missing_parts(self, files: Sequence[tuple[Path, int]]) -> deque[_MissingPart]:
+    def _missing_parts(self, files: Sequence[tuple[str, int]]) -> deque[_MissingPart]:
         missing = deque[_MissingPart]()
         start = 0
         for path, nbytes in files:
@@ -108,9 +132,12 @@ class ResultDownload:
                 missing.append(_MissingPart(path, stored, start + stored, nbytes - stored))
             start += nbytes
         self._store.make_room(sum(one.nbytes + _BLOCK_BYTES for one in missing), is_record=True)
-        for path, _ in files:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.touch(0o600)
+        for directory in {os.path.dirname(path) for path, _ in files}:
+            os.makedirs(directory, exist_ok=True)
+        for number, (path, _) in enumerate(files):
+            if len(files) > 1:
+                self._progress = f"creating {number:,} of {len(files):,} files"
+            os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
         return missing
 
 
@@ -118,17 +145,9 @@ def _write_parts(missing: deque[_MissingPart], content: memoryview) -> None:
     while content:
         part = missing.popleft()
         size = min(len(content), part.nbytes)
-        with part.path.open("r+b") as file:
+        with open(part.path, "r+b") as file:
             file.seek(part.offset)
             file.write(content[:size])
         content = content[size:]
         if size < part.nbytes:
             missing.appendleft(part._replace(offset=part.offset + size, nbytes=part.nbytes - size))
-
-
-def _verify(results: Sequence[tuple[Path, FileContent]]) -> None:
-    damaged = [path for path, content in results if hash_file(str(path)) != content]
-    for path in damaged:
-        os.unlink(path)
-    if damaged:
-        raise PeerError(f"the received bytes of {damaged[0].name} do not match its digest")

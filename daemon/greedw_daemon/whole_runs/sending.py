@@ -15,6 +15,7 @@ from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.whole_runs.context import RetriedWork, WholeRunContext, Work, entries_of
 from greedw_daemon.whole_runs.directories import (
+    UNDELIVERED,
     SentFiles,
     read_command,
     read_sent_run,
@@ -34,6 +35,7 @@ from greedw_p2p.whole_runs.records import (
     AttemptProgress,
     RunOrder,
     Submission,
+    as_reason,
 )
 from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
@@ -100,6 +102,8 @@ class RunSender:
         context.data_sets.end_upload(submission.project.digest)
         ended = [one.id for one in self.runs.values() if one.phase is SentPhase.ENDED]
         for old in ended[:-ENDED_KEPT]:
+            if any(sent_record_path(context.state_dir, old).parent.glob(f"*/{UNDELIVERED}")):
+                continue
             del self.runs[old]
             context.store.release(sent_pin_owner(old))
             await asyncio.to_thread(remove_tree, sent_record_path(context.state_dir, old).parent)
@@ -137,6 +141,8 @@ class RunSender:
         attempt = run.order.attempt
         if (download := self._downloads.get(attempt)) is not None and download.progress:
             return AttemptProgress(attempt, f"its results: {download.progress}")
+        if run.phase is SentPhase.DELIVERING and (text := self._files(run).activity.read()):
+            return AttemptProgress(attempt, as_reason(f"its results: {text}"))
         known = {} if run.host is None else self.progress.get(run.host, {})
         return known.get(attempt) or AttemptProgress(attempt)
 

@@ -5,35 +5,60 @@
     greedw-runs/<run>/files/      the results that have not entered the project
                       outside/    the results for paths outside the project
                       replaced/   the local files that results have replaced or removed
+                      recovered/  the files that a run on another device has written to the copy
+                      renamed/    the results whose names the file system refuses
                       .plan       the ``DeliveryPlan``; renamed to ``.done`` when it is applied
 
-The directory appears complete and with its plan, by one rename. Each change first moves the local
-file away and checks it there, and then moves the new one in. No rename overwrites a file, and every
-step can be repeated. All functions and methods block, and raise OSError.
+The directory appears complete and with its plan, by one rename. A group first moves all its local
+files away and checks them there. If one has changed, they all return. Only then do the new ones
+move in. No rename overwrites a file, and every step can be repeated.
+
+All functions and methods block, and raise OSError.
 """
 
 import errno
 import fcntl
 import os
+import re
 import shutil
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from greedw_daemon.system.file_systems import rename_without_replacing
-from greedw_daemon.whole_runs.delivery_plan import DeliveryPlan, PathChange, local_state
+from greedw_daemon.whole_runs.activity import ActivityFile
+from greedw_daemon.whole_runs.delivery_plan import (
+    DeliveryPlan,
+    LocalFiles,
+    PathChange,
+    open_for_writing,
+)
+from greedw_daemon.whole_runs.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.path_lists import (
+    RECOVERED,
     RESULTS_DIRECTORY,
     PathKind,
-    PathList,
     PathState,
     sync_paths,
 )
+from greedw_daemon.whole_runs.result_kinds import is_logger_link
+from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.programs.marked_lines import without_marks
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.shipping.file_layout import entry_key, is_within
 
 _PLAN: Final = ".plan"
+_DISK_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS})
+"""The errors that end a delivery, which is then repeated. Any other one concerns a single path."""
+
+_CHANGED: Final = "it has changed during the delivery"
+_UNPORTABLE: Final = re.compile(r"[^A-Za-z0-9._=-]")
+_NAME_CHARS_MAX: Final = 100
+_COPY_BYTES: Final = 2**22
+_LOG_LINE_BYTES_MAX: Final = 2**20
 
 
 @contextmanager
@@ -48,149 +73,267 @@ def locked_project(project: str, *, is_shared: bool = False) -> Generator[None]:
         os.close(descriptor)
 
 
+def interrupted_plans(project: str) -> list[Path]:
+    """Return the plans that have been recorded in a project, and not applied."""
+    return sorted(Path(project, RESULTS_DIRECTORY).glob(f"[!.]*/{_PLAN}"))
+
+
 def finish_interrupted(project: str) -> None:
     """Apply the plans that have been recorded in a locked project."""
-    for plan in sorted(Path(project, RESULTS_DIRECTORY).glob(f"[!.]*/{_PLAN}")):
-        StagingArea(project, plan.parent.name).apply()
+    for plan in interrupted_plans(project):
+        StagingArea(project, plan.parent.name, ActivityFile(Path(os.devnull))).apply()
 
 
 class StagingArea:
     """One attempt's directory in a locked project."""
 
-    def __init__(self, project: str, name: str) -> None:
+    def __init__(self, project: str, name: str, activity: ActivityFile) -> None:
         self.project: Final = project
         self.path: Final = Path(project, RESULTS_DIRECTORY, name)
         self.files: Final = self.path / "files"
         self.outside: Final = self.path / "outside"
         self.replaced: Final = self.path / "replaced"
+        self.recovered: Final = self.path / "recovered"
         self.log: Final = self.path / "output.log"
+        self.reasons: Final = self.path / "reasons.txt"
         self._done: Final = self.path / ".done"
+        self._errors: Final = self.path / ".errors"
+        self._activity = activity
+        self._owner = os.stat(project)
+        self._directories = set[str]()
+        self._failures: dict[bytes, str] = {}
+        self._local = LocalFiles(
+            lambda _: activity.progress("checking the files that they replace")
+        )
 
-    def create(
-        self, plan: DeliveryPlan, results: PathList, fetched: Path, outputs: Sequence[Path]
-    ) -> None:
+    def create(self, plan: DeliveryPlan, fetched: FetchedResults, outputs: Sequence[Path]) -> None:
         """Stage the fetched results, the command's ``outputs`` and the plan."""
-        draft = StagingArea(self.project, f".{self.path.name}")
+        draft = StagingArea(self.project, f".{self.path.name}", self._activity)
         shutil.rmtree(draft.path, ignore_errors=True)
         try:
-            self._make_directory(draft.path)
-            skipped = {*plan.equal, *plan.links}
-            paths = [draft.add(s, fetched) for s in results.states if s.path not in skipped]
-            for output in outputs:
-                with output.open("rb") as source, draft.log.open("ab") as log:
-                    shutil.copyfileobj(source, log)
-                self._give_to_owner(draft.log)
-            (draft.path / _PLAN).write_bytes(pack(plan))
-            sync_paths([*paths, str(draft.log), str(draft.path / _PLAN)], draft.path)
+            self._make_directory(str(draft.path))
+            draft.fill(plan, fetched, outputs)
             draft.path.rename(self.path)
         finally:
             shutil.rmtree(draft.path, ignore_errors=True)
         sync_paths([str(self.path)], Path(self.project))
 
-    def add(self, state: PathState, fetched: Path) -> str:
-        """Stage one file or link, and return its path."""
-        path = self.staged(state)
-        if state.kind not in {PathKind.FILE, PathKind.LINK}:
-            return str(self.path)
-        self._make_directory(path.parent)
-        if path.parent.resolve() != self.path.resolve() / path.parent.relative_to(self.path):
-            raise OSError(errno.ELOOP, "the host lists a result below a link", state.name)
-        if state.kind is PathKind.LINK:
-            path.symlink_to(state.link_text)
-        else:
-            _link_or_copy(Path(f"{fetched}{state.name}"), path)
-            with suppress(PermissionError):  # FAT has no permissions
-                state.apply_attributes(str(path))
-        self._give_to_owner(path)
-        return str(path)
+    def fill(self, plan: DeliveryPlan, fetched: FetchedResults, outputs: Sequence[Path]) -> None:
+        """Do the work of ``create`` in a draft."""
+        skipped = {*plan.equal, *plan.links}
+        kinds = {PathKind.FILE, PathKind.LINK}
+        states = [s for s in fetched.results.states if s.kind in kinds and s.path not in skipped]
+        paths: list[str] = []
+        for state in states:
+            self._activity.count("copying them to the project's disk", len(paths), len(states))
+            paths.append(self._stage(state, fetched))
+        for output in outputs:
+            with output.open("rb") as source, self.log.open("ab") as log:
+                while line := source.readline(_LOG_LINE_BYTES_MAX):
+                    log.write(without_marks(line))
+            self.give_to_owner(self.log)
+        (self.path / _PLAN).write_bytes(pack(_without_failures(plan, self._failures)))
+        self._activity.progress("writing them to the project's disk")
+        sync_paths([*paths, str(self.log), str(self.path / _PLAN)], self.path)
 
-    def staged(self, state: PathState) -> Path:
+    def staged(self, state: PathState) -> str:
         """Return the place of a result in this directory."""
-        if is_within(state.name, self.project):
-            return self.files / os.path.relpath(state.name, self.project)
-        return Path(f"{self.outside}{state.name}")
+        name = state.name
+        if state.path.startswith(RECOVERED + b"/"):
+            name = os.sep + name.split(os.sep, 3)[-1]
+            return f"{self.recovered}{name[len(self.project) :] if self._has(name) else name}"
+        if self._has(name):
+            return f"{self.files}{name[len(self.project) :]}"
+        return f"{self.outside}{name}"
 
-    def backup(self, state: PathState) -> Path:
+    def renamed(self, state: PathState) -> str:
+        """Return the place of a result that cannot have its own name."""
+        name = _UNPORTABLE.sub("_", os.path.basename(state.name))[-_NAME_CHARS_MAX:].rstrip(".")
+        return f"{self.path}/renamed/{entry_key(state.path).hex()}-{name}"
+
+    def backup(self, state: PathState) -> str:
         """Return the place for a path's earlier file."""
-        return self.replaced / os.path.relpath(state.name, self.project)
+        return f"{self.replaced}{state.name[len(self.project) :]}"
 
     def apply(self) -> None:
-        """Apply the plan. A group ends at the first path that has changed since the decision."""
+        """Apply the plan."""
         plan = unpack((self.path / _PLAN).read_bytes(), DeliveryPlan)
-        paths: list[str] = []
+        changes = [change for group in plan.groups for change in group]
+        written = open_for_writing(changes)
         for group in plan.groups:
-            if all(map(self._try_change, group)):
-                _finish_directories(group)
-            paths += (path for one in group for path in (one.new.name, str(self.backup(one.new))))
-        sync_paths(paths, Path(self.project))
+            self._apply_group(group, written)
+        backups = (self.backup(change.new) for change in changes if change.is_replacement)
+        self._activity.progress("writing them to the project's disk")
+        sync_paths([*(change.new.name for change in changes), *backups], Path(self.project))
+        if self._failures:
+            with suppress(OSError):  # the receipt then lacks the errors' texts
+                failures = *plan.failures, *self._failures.items()
+                self._errors.write_bytes(pack(replace(plan, failures=failures)))
         (self.path / _PLAN).rename(self._done)
 
     def applied_plan(self) -> DeliveryPlan:
-        """Return the plan after ``apply``."""
+        """Return the plan after ``apply``, with its failures."""
+        with suppress(FileNotFoundError, MalformedMessageError):
+            return unpack(self._errors.read_bytes(), DeliveryPlan)
         return unpack(self._done.read_bytes(), DeliveryPlan)
 
     def close(self) -> None:
         """Remove the plan and the empty directories."""
+        self._errors.unlink(missing_ok=True)
         self._done.unlink(missing_ok=True)
         directories = [directory for directory, _, _ in os.walk(self.path, topdown=False)]
         for directory in (*directories, str(self.path.parent)):
             with suppress(OSError):
                 os.rmdir(directory)
 
-    def _try_change(self, change: PathChange) -> bool:
-        parent = os.path.dirname(change.new.name)
-        # The plan may also be in a copy of the project for which it was made.
-        if not is_within(parent, self.project) or os.path.realpath(parent) != parent:
-            return False
+    def give_to_owner(self, path: str | Path) -> None:
+        """Under a system service, the delivering command runs as root."""
+        if os.geteuid() == 0 and (self._owner.st_uid or self._owner.st_gid):
+            with suppress(OSError):
+                os.lchown(path, self._owner.st_uid, self._owner.st_gid)
+
+    def _has(self, name: str) -> bool:
+        return is_within(name, self.project)
+
+    # -- staging ----------------------------------------------------------------------------------
+
+    def _stage(self, state: PathState, fetched: FetchedResults) -> str:
+        """Stage one file or link, and return its path. A file may have to stay where it is."""
+        with self._noting_failure(state):
+            return self._put(state, fetched, self.staged(state))
+        if state.kind is PathKind.FILE:
+            with self._noting_failure(state):
+                return self._put(state, fetched, self.renamed(state))
+        return str(self.path)
+
+    def _put(self, state: PathState, fetched: FetchedResults, path: str) -> str:
+        self._make_staging_directory(os.path.dirname(path))
+        if state.kind is PathKind.LINK:
+            os.symlink(state.link_text, path)
+        else:
+            _link_or_copy(fetched.path_of(state), path, self._activity)
+            with suppress(OSError):  # FAT has no permissions
+                state.apply_attributes(path)
+        self.give_to_owner(path)
+        return path
+
+    def _make_staging_directory(self, path: str) -> None:
+        if path not in self._directories and path != str(self.path):
+            self._make_staging_directory(os.path.dirname(path))
+            if os.path.islink(path):
+                raise OSError(errno.ELOOP, "the host lists a result below a link")
+            self._make_directory(path)
+
+    # -- applying ---------------------------------------------------------------------------------
+
+    def _apply_group(self, group: Sequence[PathChange], written: set[bytes]) -> None:
+        waiting = [change for change in group if self._is_waiting(change)]
+        replacing = [change for change in waiting if change.is_replacement]
+        others = [change for change in waiting if not change.is_replacement]
+        if changed := [c for c in waiting if c.new.path in written or not self._is_in_place(c)]:
+            self._failures |= {change.new.path: _CHANGED for change in changed}
+            self._move_back(replacing)
+            return
         try:
-            return self._change(change)
-        except OSError as error:
-            if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EIO}:
-                raise
-            return False  # such as a new file in its place, or a directory on another disk
+            is_free = all(map(self._try_to_move_away, replacing))
+        except OSError:
+            self._move_back(replacing)
+            raise
+        if not is_free:
+            self._move_back(replacing)
+        if any(self._failures.get(change.new.path) == _CHANGED for change in replacing):
+            return
+        moving = [*replacing, *others] if is_free else others
+        for number, change in enumerate(moving):
+            self._activity.count("moving them into the project", number, len(moving))
+            with self._noting_failure(change.new):
+                self._move_in(change)
+        _finish_directories(group)
 
-    def _change(self, change: PathChange) -> bool:
-        old, new = change.old, change.new
-        if new.kind is PathKind.DIRECTORY:
-            self._make_directory(Path(new.name))
-        if PathKind.DIRECTORY in {old.kind, new.kind}:
-            return True
-        has_file = new.kind is not PathKind.ABSENT
-        if has_file and not os.path.lexists(self.staged(new)):
-            return True
-        if old.kind is not PathKind.ABSENT and not self._move_away(old):
+    def _is_waiting(self, change: PathChange) -> bool:
+        has_file = change.new.kind in {PathKind.FILE, PathKind.LINK}
+        return not has_file or os.path.lexists(self.staged(change.new))
+
+    def _is_in_place(self, change: PathChange) -> bool:
+        """Return whether a path is still in the project, and no new file has taken it."""
+        name = change.new.name
+        parent = os.path.dirname(name)
+        # The plan may also be in a copy of the project for which it was made.
+        if not (self._has(parent) and self._local.is_real(parent)):
             return False
-        if has_file:
-            self._make_directory(Path(new.name).parent)
-            rename_without_replacing(str(self.staged(new)), new.name)
-        return True
+        is_new_file = (
+            change.old.kind is PathKind.ABSENT and change.new.kind is not PathKind.DIRECTORY
+        )
+        return not (is_new_file and os.path.lexists(name))
 
-    def _move_away(self, old: PathState) -> bool:
-        """Move a local file to its backup. Return False, and leave it, if it has changed."""
-        backup = self.backup(old)
-        if not os.path.lexists(backup):
-            if old.kind is PathKind.LINK and not local_state(old.name).has_content_of(old):
-                return False
-            self._make_directory(backup.parent)
-            rename_without_replacing(old.name, str(backup))
-        moved = PathState.read(str(backup))
-        if moved.has_content_of(old) or moved.kind is old.kind is PathKind.LINK:
-            return True
-        rename_without_replacing(str(backup), old.name)
+    def _try_to_move_away(self, change: PathChange) -> bool:
+        with self._noting_failure(change.new):
+            if self._move_away(change.old):
+                return True
+            self._failures[change.new.path] = _CHANGED
         return False
 
-    def _make_directory(self, path: Path) -> None:
-        if not path.is_dir():
-            self._make_directory(path.parent)
-            path.mkdir()
-            self._give_to_owner(path)
+    def _move_away(self, old: PathState) -> bool:
+        """Move a local file to its backup. Return whether it is the one that the plan has seen."""
+        backup = self.backup(old)
+        if not os.path.lexists(backup):
+            is_link = old.kind is PathKind.LINK
+            if not os.path.lexists(old.name) or (is_link and not _is_link_like(old)):
+                return False
+            self._make_directory(os.path.dirname(backup))
+            rename_without_replacing(old.name, backup)
+        moved = self._local.state(backup)
+        return moved.has_content_of(old) or moved.kind is old.kind is PathKind.LINK
 
-    def _give_to_owner(self, path: Path) -> None:
-        """Under a system service, the delivering command runs as root."""
-        if os.geteuid() == 0:
-            owner = os.stat(self.project)
-            with suppress(PermissionError):
-                os.lchown(path, owner.st_uid, owner.st_gid)
+    def _move_back(self, changes: Iterable[PathChange]) -> None:
+        for change in changes:
+            if self._is_in_place(change):
+                with suppress(OSError):  # it has not left, or the user has saved a newer file
+                    rename_without_replacing(self.backup(change.old), change.old.name)
+
+    def _move_in(self, change: PathChange) -> None:
+        new = change.new
+        if new.kind is PathKind.DIRECTORY:
+            self._make_directory(new.name)
+        elif new.kind is not PathKind.ABSENT:
+            self._make_directory(os.path.dirname(new.name))
+            rename_without_replacing(self.staged(new), new.name)
+            if change.old.kind is new.kind is PathKind.LINK and is_logger_link(new.name):
+                os.unlink(self.backup(new))
+
+    @contextmanager
+    def _noting_failure(self, state: PathState) -> Generator[None]:
+        try:
+            yield
+        except OSError as error:
+            if error.errno in _DISK_ERRORS:
+                raise
+            self._failures.setdefault(state.path, error.strerror or str(error))
+
+    def _make_directory(self, path: str) -> None:
+        if path not in self._directories and not os.path.isdir(path):
+            self._make_directory(os.path.dirname(path))
+            os.mkdir(path)
+            self.give_to_owner(path)
+        self._directories.add(path)
+
+
+def _without_failures(plan: DeliveryPlan, failures: Mapping[bytes, str]) -> DeliveryPlan:
+    """Remove the paths that cannot be staged. Beside a file that stays, no other is replaced."""
+    groups: list[tuple[PathChange, ...]] = []
+    obstacles = list(plan.obstacles)
+    for group in plan.groups:
+        failed = (change for change in group if change.new.path in failures)
+        stuck = [change.new.path for change in failed if change.old.kind is PathKind.FILE]
+        movable = (change for change in group if change.new.path not in failures)
+        groups.append(tuple(one for one in movable if not (stuck and one.is_replacement)))
+        obstacles += stuck
+    errors = tuple(failures.items())
+    return replace(plan, groups=tuple(groups), obstacles=tuple(obstacles), failures=errors)
+
+
+def _is_link_like(old: PathState) -> bool:
+    return os.path.islink(old.path) and os.path.realpath(old.path) == old.target
 
 
 def _finish_directories(group: Sequence[PathChange]) -> None:
@@ -202,10 +345,17 @@ def _finish_directories(group: Sequence[PathChange]) -> None:
                 change.new.apply_attributes(change.new.name)
 
 
-def _link_or_copy(source: Path, target: Path) -> None:
+def _link_or_copy(source: str, target: str, activity: ActivityFile) -> None:
     with suppress(OSError):  # the project may be on another disk
-        if source.stat().st_uid == os.geteuid():
+        if os.stat(source).st_uid == os.geteuid():
             os.link(source, target)
             return
-    with source.open("rb") as reader, target.open("xb") as writer:
-        shutil.copyfileobj(reader, writer)
+    with open(source, "rb") as reader, open(target, "xb") as writer:
+        try:
+            while part := reader.read(_COPY_BYTES):
+                writer.write(part)
+                activity.progress(f"copying {os.path.basename(source)} to the project's disk")
+            writer.flush()
+        except OSError:
+            os.unlink(target)
+            raise

@@ -40,7 +40,7 @@ def open_status(run: SentRun, host: KnownHost | None, activity: str, problem: st
             f"greedw evict {run.host}"
         )
     elif activity:
-        waits_for = f"{activity} (on {run.host_name})"
+        waits_for = f"{activity} (on {run.host_name})" if run.is_on_host else activity
     elif host is not None and run.phase is SentPhase.QUEUED:
         waits_for = _queue_wait(run.order.attempt, host)
     details = WholeRunDetails("" if run.host is None else run.host_name)

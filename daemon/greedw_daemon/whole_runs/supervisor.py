@@ -1,4 +1,4 @@
-"""The process that copies a run's project, runs its command and lists the results.
+"""The process that provides a run's project, runs its command and lists the results.
 
 It needs no daemon, and inherits the attempt's lock. Its arguments are the attempt's directory, the
 packed ``Submission`` and the interpreters. Without interpreters, it only lists the results of an
@@ -11,6 +11,9 @@ import shlex
 import signal
 import sys
 import time
+from collections.abc import Callable
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -18,8 +21,11 @@ from msgspec.structs import replace
 
 from greedw_daemon.cluster.state_files import is_disk_full, write_file
 from greedw_daemon.runs import emergency_space
+from greedw_daemon.whole_runs.collection import ResultCollector
 from greedw_daemon.whole_runs.command_process import HostedCommand, processes_of, signal_processes
 from greedw_daemon.whole_runs.directories import HostedFiles, program_files, read_submission
+from greedw_daemon.whole_runs.path_lists import PathList
+from greedw_daemon.whole_runs.remembered_paths import RememberedPaths
 from greedw_daemon.whole_runs.workspace import Workspace
 from greedw_p2p.errors import NO_ROOM_HINT, GreedwError, StateDirError
 from greedw_p2p.record import pack, unpack
@@ -45,29 +51,31 @@ class _AttemptSupervisor:
         self._files = files
         self._command, project = read_submission(files.state_dir, submission)
         self._program = program_files(files.state_dir, submission.command)
+        self._project = project
         self._workspace = Workspace(files, self._command, project)
-        self._working = self._workspace.root + os.fsdecode(self._command.working)
+        self._paths = self._workspace.paths
+        self._working = self._paths.root + os.fsdecode(self._command.working)
         self._programs = files.path / "bin"
 
     def execute(self, python: str, base: str) -> AttemptOutcome:
         """Run the command with a job environment's interpreter, and that of its base."""
         files = self._files
         emergency_space.reserve(files.path)
-        files.report_activity("")  # allocates its block
+        files.activity.report("")  # allocates its block
         try:
             launch = LaunchSettings.read(self._program)
-            self._workspace.fill()
+            remembered = self._workspace.fill()
             self._write_programs(python)
             arguments = self._arguments(launch, python)
             variables = self._variables(launch, python, base)
             credentials = {name: os.environb[name.encode()] for name in launch.credential_names}
-            process = HostedCommand(files, self._command, credentials)
+            process = HostedCommand(files, self._command, credentials, self._paths.root)
         except (OSError, GreedwError) as error:
             hint = f"; {NO_ROOM_HINT}" if is_disk_full(error) else ""
             reason = f"its project cannot be copied: {error}{hint}"
             return AttemptOutcome(Ending.LOST, as_reason(reason))
-        files.report_activity("")
-        if own := [one for one in self._workspace.own_paths if one in " ".join(arguments)]:
+        files.activity.report("")
+        if own := [one for one in self._paths.own_paths if one in " ".join(arguments)]:
             process.warnings.append(
                 f"only that machine has {', '.join(own)}; any output stays there"
             )
@@ -75,16 +83,20 @@ class _AttemptSupervisor:
             return AttemptOutcome(Ending.STOPPED)
         signal.signal(signal.SIGTERM, lambda _number, _frame: process.terminate())
         try:
-            status = process.run(arguments, self._working, variables)
+            status = process.run(arguments, self._working, variables, remembered.early_warning)
         except OSError as error:
             code = _NOT_FOUND if error.errno == errno.ENOENT else _NOT_EXECUTABLE
             reason = f"{os.path.basename(arguments[0])} cannot be started there: {error.strerror}"
             return AttemptOutcome(Ending.EXITED, as_reason(reason), code)
-        return self._finish(process, status)
+        return self._finish(process, status, remembered)
 
-    def _finish(self, process: HostedCommand, status: int) -> AttemptOutcome:
+    def _finish(
+        self, process: HostedCommand, status: int, remembered: RememberedPaths
+    ) -> AttemptOutcome:
         is_terminated = process.is_terminated
         process.finish()
+        if warning := remembered.warning():
+            process.warnings.insert(0, warning)
         if self._files.stop_request.exists() and process.is_terminated:
             return AttemptOutcome(Ending.STOPPED)
         if is_terminated:
@@ -106,24 +118,34 @@ class _AttemptSupervisor:
         files = self._files
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         emergency_space.release(files.path)
-        listed = pack(self._workspace.collect())
+        collector = ResultCollector(files, self._command, self._project)
+        if files.collected.exists():
+            listed = files.collected.read_bytes()
+        else:
+            listed = pack(collector.list_results())
+            self._wait_for_space(partial(write_file, files.collected, listed), lambda: None)
         results = StoredBytes(digest_of(listed), len(listed))
-        if not files.baseline.exists():  # an incomplete copy may have filled the disk
-            self._workspace.remove_unchanged()
         outcome = replace(outcome, results=results, output_bytes=files.output_bytes())
-        self._write(files.results, listed)
-        self._write(files.outcome, pack(outcome))
-        self._workspace.remove_unchanged()
+        for step in (
+            partial(collector.put_away, unpack(listed, PathList)),
+            partial(write_file, files.run_results.list, listed),
+            partial(write_file, files.outcome, pack(outcome)),
+        ):
+            self._wait_for_space(step, collector.free_space)
 
-    def _write(self, path: Path, content: bytes) -> None:
-        while True:
+    def _wait_for_space(self, step: Callable[[], None], free_space: Callable[[], None]) -> None:
+        for tries in count():
             try:
-                return write_file(path, content)
-            except StateDirError as error:
+                return step()
+            except (OSError, StateDirError) as error:
                 if not is_disk_full(error):
                     raise
-            self._files.report_activity(f"disk space for the list of its results: {NO_ROOM_HINT}")
+            if not tries:
+                free_space()
+                continue
+            self._files.activity.report(f"disk space for the list of its results: {NO_ROOM_HINT}")
             time.sleep(_RETRY_S)
+        return None
 
     def _write_programs(self, python: str) -> None:
         """Make ``python`` and the origin's console scripts use the run's interpreter."""
@@ -140,8 +162,7 @@ class _AttemptSupervisor:
     def _arguments(self, launch: LaunchSettings, python: str) -> list[str]:
         is_python = self._command.is_python
         first, *rest = (
-            self._workspace.translate(os.fsdecode(word), is_quoted=is_python)
-            for word in launch.arguments
+            self._paths.to_copy(os.fsdecode(word), is_quoted=is_python) for word in launch.arguments
         )
         if os.path.basename(launch.arguments[0]) in self._command.console_scripts:
             first = str(self._programs / os.path.basename(first))
@@ -152,11 +173,11 @@ class _AttemptSupervisor:
 
     def _variables(self, launch: LaunchSettings, python: str, base: str) -> dict[str, str]:
         variables = os.environ | {
-            name: self._workspace.translate(os.fsdecode(value), is_quoted=True)
+            name: self._paths.to_copy(os.fsdecode(value), is_quoted=True)
             for name, value in launch.variables.items()
         }
         programs = [str(self._programs), os.path.dirname(python), os.path.dirname(base)]
-        modules = [self._workspace.root + os.fsdecode(one) for one in self._command.search_path]
+        modules = [self._paths.root + os.fsdecode(one) for one in self._command.search_path]
         if (metadata := self._program / METADATA_DIRECTORY).exists():
             modules.append(str(metadata))
         if modules := [*modules, *filter(None, [os.environ.get("PYTHONPATH")])]:

@@ -1,19 +1,19 @@
-"""A run's copy of its project on the host, and the search for its results.
+"""Turns a project's directory on the host into exactly one run's snapshot.
 
-The copy repeats the origin's absolute paths below one root, so paths such as ``../data`` work.
-Source and configuration files that spell out a sent path get that root, and results lose it again.
-Between attempts the copy has only the results, so a long sweep needs space for one project.
+A project has one directory on each device, because databases, checkpoints and lists remember their
+paths. Unchanged files stay there from run to run. Each other file comes from the spare files, or is
+copied from the store. No two paths share an inode, since a script can write through a hard link.
 
-All methods block, and raise OSError.
+Strays move below ``RECOVERED``, and come home with this run's results.
+
+All functions and methods block, and raise OSError and StateDirError.
 """
 
 import errno
 import os
-import re
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,198 +21,321 @@ from msgspec.structs import replace
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.store.entries import COMPLETE
 from greedw_daemon.store.packs import PackLocation, extent_of, locate
+from greedw_daemon.store.project_copies import (
+    CopiedFile,
+    CopyIndex,
+    Version,
+    scan,
+    version_of,
+)
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.path_lists import (
+    RECOVERED,
     PathKind,
     PathList,
     PathState,
     WholeCommand,
     sync_paths,
 )
-from greedw_p2p.errors import StateDirError
-from greedw_p2p.limits import MIB
-from greedw_p2p.record import DIGEST_BYTES, Record, pack, unpack
-from greedw_p2p.shipping.file_layout import (
-    decoded,
-    is_below,
-    is_translated,
-    is_within,
-    path_pattern,
+from greedw_daemon.whole_runs.remembered_paths import PathSearch, RememberedPaths
+from greedw_daemon.whole_runs.spare_files import SPARE_BYTES_MIN, SpareFile, SpareFiles
+from greedw_daemon.whole_runs.translation import (
+    PathTranslator,
+    TranslatedResults,
+    has_paths,
+    rewrite,
 )
-from greedw_p2p.shipping.manifest import DataStream, FileContent, new_hash
+from greedw_p2p.limits import MIB
+from greedw_p2p.record import DIGEST_BYTES, Record, pack
+from greedw_p2p.shipping.file_layout import is_below
+from greedw_p2p.shipping.manifest import DataStream, Extent, FileContent, new_hash
 from greedw_p2p.sizes import format_size
 
 _READ_BYTES: Final = 8 * MIB
-_LIST_ENDINGS: Final = (".csv", ".jsonl", ".log", ".md", ".tsv", ".txt", "/checkpoint")
-_PLAIN_ROOT: Final = re.compile(r"[\w/.@+-]+")
-
-_Version = tuple[int, ...]
+_ACTIVITY: Final = "the copy of its project"
 
 
-class _Baseline(Record, frozen=True):
+class Baseline(Record, frozen=True):
     """The versions of the copied paths before the command's start."""
 
-    versions: dict[bytes, _Version]
+    versions: dict[bytes, Version]
     continues: bool
 
 
+class UnfinishedFiles(Record, frozen=True):
+    """The names that ``fill`` writes. They are in no index if it fails."""
+
+    names: tuple[bytes, ...]
+
+
 class Workspace:
-    """The files of one attempt."""
+    """Prepares the directory for one attempt."""
 
     def __init__(self, files: HostedFiles, command: WholeCommand, project: PathList) -> None:
-        self.root: Final = str(files.files)
+        self._copy = files.project_copy(command.project)
+        self.paths: Final = PathTranslator(str(self._copy.files), command)
         self._files = files
+        self._command = command
         self._project = project
-        self._sent = decoded(command.places)
-        new = [one for one in map(os.fsdecode, command.new_paths) if not is_below(one, self._sent)]
-        self.own_paths: Final = list(filter(os.path.exists, new))
-        """The command's paths that only this machine has."""
+        self._root = self._copy.root
+        self._spare = SpareFiles(files.state_dir, self._copy.path.name)
+        self._reused: dict[bytes, CopiedFile] = {}
+        self._directories = set[bytes]()
+        self._done_bytes = self._total_bytes = 0
 
-        self._places = self._sent | {path: path for path in new if path not in self.own_paths}
-        self._places[self.root] = ""  # the state directory may be inside the project
-        self._pattern = path_pattern(self._places)
-        self._unchanged: list[str] = []
-
-    def translate(self, text: str, *, is_quoted: bool = False) -> str:
-        """Return a text whose sent paths lead to the copy."""
-        if not any(place in text for place in self._places):
-            return text
-        result = self._pattern.sub(lambda path: self.root + self._places[path[1]] + path[2], text)
-        if result != text and not (is_quoted or _PLAIN_ROOT.fullmatch(self.root)):
-            problem = "the project's absolute paths need a state directory without spaces or quotes"
-            raise OSError(errno.EINVAL, problem, str(self._files.state_dir))
-        return result
-
-    def fill(self) -> None:
-        """Copy the project, except for the paths that an earlier attempt has changed."""
-        earlier = self._earlier_results()
-        kept = earlier.by_name()
-        states = [state for state in self._project.states if state.name not in kept]
-        locations = locate(self._files.state_dir, (s.content for s in states if s.content))
-        total = sum(state.content.nbytes for state in states if state.content)
-        done = 0
-        for state in states:
-            self._create(state, locations.get(state.content) if state.content else None)
-            done += state.content.nbytes if state.content else 0
-            share = f"{100 * done // max(total, 1)} % of {format_size(total)}"
-            self._files.report_progress(f"the copy of its project: {share}")
-        for state in (*states, *kept.values()):
-            if state.content and _has_paths(
-                state.name, state.content.nbytes, is_result=state.name in kept
-            ):
-                self._rewrite(state.name, self.translate)
-        for state in (one for one in states if one.kind is PathKind.DIRECTORY):
-            state.apply_attributes(self.root + state.name)
-        found = {name: _version(status) for name, status in self._scan() if name not in kept}
+    def fill(self) -> RememberedPaths:
+        """Provide the submitted files, and the results of the run's earlier attempt over them."""
+        files, run = self._files, self._files.run_results
+        files.activity.progress(_ACTIVITY)
+        continues = run.list.exists()
+        earlier = run.present_states()
+        wanted = {one.path: one for one in self._project.states if one.path not in earlier}
+        run.write_key(self._copy.path.name)
+        self._copy.begin_use()
+        before = self._copy.read_index()
+        stale = self._clear(before, wanted)
+        index = self._empty_index(wanted)
+        new = [one for one in wanted.values() if one.path not in self._reused]
+        written = [one for one in new if one.kind is not PathKind.DIRECTORY]
+        examined = [*written, *self._reused_to_examine(wanted, stale, before, index)]
+        write_file(files.unfinished, pack(UnfinishedFiles(tuple(one.path for one in examined))))
+        self._create(new)
+        for name in stale:
+            wanted[name].apply_attributes(self._root + name)
+        search = PathSearch(self._root, index.searched_for)
+        index.files.update(self._reused | self._examine(examined, search))
+        remembered = self._remembered(index)
+        for state in (one for one in new if one.kind is PathKind.DIRECTORY):
+            state.apply_attributes(self._root + state.path)
+        files.activity.progress(f"{_ACTIVITY}: writing it to the disk")
         # After a power failure, an incomplete copy must not look like the command's work.
-        sync_paths([self.root + name for name in found], self._files.state_dir)
-        versions = {os.fsencode(name): version for name, version in found.items()}
-        write_file(self._files.baseline, pack(_Baseline(versions, earlier.continues)))
+        sync_paths([os.fsdecode(self._root + one.path) for one in examined], files.state_dir)
+        self._copy.write_index(index)
+        versions = {name: file.version for name, file in index.files.items()}
+        versions |= dict.fromkeys(self._directories, ())
+        write_file(files.baseline, pack(Baseline(versions, continues)))
+        self._restore(earlier, remembered, search)
+        return remembered
 
-    def collect(self) -> PathList:
-        """Return the written and the removed paths, after making them durable."""
-        if not self._files.baseline.exists():  # the command has not started
-            earlier = self._earlier_results()
-            kept = earlier.by_name()
-            self._unchanged = [name for name, _ in self._project.files() if name not in kept]
-            return PathList.of(self._results(kept), continues=earlier.continues)
-        baseline = unpack(self._files.baseline.read_bytes(), _Baseline)
-        found = {name: _version(status) for name, status in self._scan()}
-        self._unchanged = [n for n in found if baseline.versions.get(os.fsencode(n)) == found[n]]
-        results = list(self._results(sorted(found.keys() - self._unchanged)))
-        sync_paths([self.root + state.name for state in results], self._files.state_dir)
-        results += (PathState(one.path) for one in self._project.states if one.name not in found)
-        return PathList.of(results, continues=baseline.continues)
+    # -- the files of the previous run ------------------------------------------------------------
 
-    def remove_unchanged(self) -> None:
-        """Delete the files that ``collect`` has found to be mere copies."""
-        for name in self._unchanged:
-            with suppress(OSError):  # directories stay
-                os.unlink(self.root + name)
+    def _clear(self, index: CopyIndex, wanted: Mapping[bytes, PathState]) -> set[bytes]:
+        """Remove all that cannot be reused. Return the reused files with other attributes."""
+        stale = set[bytes]()
+        unused: dict[bytes, FileContent] = {}
+        directories: list[bytes] = []
+        for name, status in scan(self._root):
+            if stat.S_ISDIR(status.st_mode):
+                self._files.activity.progress(_ACTIVITY)
+                directories.append(name)
+            elif (file := index.unchanged(name, status)) is None:
+                self._recover(name, status)
+            elif (state := wanted.get(name)) is not None and self._fits(file, status, state):
+                self._reused[name] = file
+                if not state.has_attributes_of(status):
+                    stale.add(name)
+            elif file.content is not None and status.st_nlink == 1:
+                unused[name] = file.content
+            else:
+                os.unlink(self._root + name)
+        self._put_aside(unused, wanted)
+        for name in reversed(directories):
+            if name not in wanted or wanted[name].kind is not PathKind.DIRECTORY:
+                with suppress(OSError):  # it has a reused file, or a recovered one
+                    os.rmdir(self._root + name)
+        for parent in {name.rpartition(b"/")[0] for name in self._reused}:
+            self._make_directory(parent)
+        return stale
 
-    def _earlier_results(self) -> PathList:
-        if not self._files.results.exists():
-            return PathList()
-        return replace(unpack(self._files.results.read_bytes(), PathList), continues=True)
+    def _fits(self, file: CopiedFile, status: os.stat_result, state: PathState) -> bool:
+        if stat.S_ISLNK(status.st_mode):
+            is_link = state.kind is PathKind.LINK
+            return is_link and os.readlink(self._root + state.path) == self._link_text(state)
+        return file.content is not None and file.content == state.content and status.st_nlink == 1
 
-    def _create(self, state: PathState, location: PackLocation | None) -> None:
-        path = self.root + state.name
-        if state.kind is PathKind.DIRECTORY:
-            os.makedirs(path, exist_ok=True)
+    def _recover(self, name: bytes, status: os.stat_result) -> None:
+        if name.startswith(RECOVERED + b"/"):
             return
-        os.makedirs(os.path.dirname(path), exist_ok=True)
-        with suppress(FileNotFoundError):
-            os.unlink(path)
-        if state.content is None:
-            target = os.fsdecode(state.target)
-            os.symlink(state.link_text if is_below(target, self._sent) else target, path)
+        if not stat.S_ISREG(status.st_mode) or b"/__pycache__/" in name:
+            os.unlink(self._root + name)
             return
-        if not _copy(state.content, location, path):
-            if location is not None:  # the next attempt fetches that pack again
-                (self._files.state_dir / location.pack / COMPLETE).unlink(missing_ok=True)
-            raise OSError(errno.EIO, "the stored copy is damaged", state.name)
-        state.apply_attributes(path)
+        attempt = os.fsencode(f"{self._files.run.name}.{self._files.path.name}")
+        move_tree(self._root + name, b"%b%b/%b%b" % (self._root, RECOVERED, attempt, name))
 
-    def _results(self, names: Iterable[str]) -> Iterator[PathState]:
-        submitted = self._project.by_name()
-        for name in names:
-            self._files.report_progress(f"the list of its results: {os.path.basename(name)}")
-            with suppress(OSError, StateDirError):  # the host's paths then stay in the file
-                if _has_paths(name, os.path.getsize(self.root + name), is_result=True):
-                    self._rewrite(name, lambda text: text.replace(self.root + os.sep, os.sep))
-            state = PathState.read(self.root + name)
-            target = os.fsdecode(state.target)
-            target = target.removeprefix(self.root) if is_within(target, self.root) else ""
-            state = replace(state, path=os.fsencode(name), target=os.fsencode(target))
-            if state.kind is not PathKind.OTHER and state != submitted.get(name):
-                yield state
+    def _put_aside(
+        self, unused: Mapping[bytes, FileContent], wanted: Mapping[bytes, PathState]
+    ) -> None:
+        """Keep the files that this run has under another name, or that a later one may have."""
+        contents = {state.content for state in wanted.values()} if unused else set[None]()
+        moved = {name: content for name, content in unused.items() if content in contents}
+        omitted = {name: content for name, content in unused.items() if name not in wanted}
+        is_large = sum(content.nbytes for content in omitted.values()) >= SPARE_BYTES_MIN
+        spare = moved | omitted if is_large else moved
+        if spare:
+            self._spare.add(self._root, spare)
+        for name in unused.keys() - spare.keys():
+            os.unlink(self._root + name)
 
-    def _rewrite(self, name: str, translate: Callable[[str], str]) -> None:
-        path = Path(self.root + name)
-        status = path.lstat()
-        if not stat.S_ISREG(status.st_mode):
+    # -- the new files ----------------------------------------------------------------------------
+
+    def _create(self, states: Collection[PathState]) -> None:
+        contents = {state.content for state in states if state.content}
+        self._total_bytes = sum(state.content.nbytes for state in states if state.content)
+        locations = locate(self._files.state_dir, contents)
+        is_stored = all(at or not content.nbytes for content, at in locations.items())
+        sources: dict[FileContent, SpareFile] = {}
+        if self._total_bytes >= SPARE_BYTES_MIN or not is_stored:
+            for name, file in self._reused.items():
+                if file.content in contents and file.content:
+                    sources[file.content] = SpareFile(self._root + name, is_kept=True)
+            sources |= self._spare.find(contents)
+        for state in states:
+            path = self._root + state.path
+            is_directory = state.kind is PathKind.DIRECTORY
+            self._make_directory(state.path if is_directory else state.path.rpartition(b"/")[0])
+            if state.kind is PathKind.LINK:
+                os.symlink(self._link_text(state), path)
+            elif state.content is not None:
+                self._provide(state, sources.get(state.content), locations[state.content])
+                state.apply_attributes(path)
+                sources[state.content] = SpareFile(path, is_kept=True)
+        if self._total_bytes >= SPARE_BYTES_MIN or not is_stored:
+            self._spare.remove_exhausted()
+
+    def _provide(
+        self, state: PathState, source: SpareFile | None, location: PackLocation | None
+    ) -> None:
+        content, path = state.content, self._root + state.path
+        assert content is not None, "it is a regular file"
+        if source is not None and not source.is_kept:
+            with suppress(FileNotFoundError):  # it may have been evicted
+                os.rename(source.path, path)
+                self._count(content.nbytes)
+                return
+        if source is not None and _copy(
+            content, (source.path, 0, content.nbytes), path, self._count
+        ):
             return
-        text = os.fsdecode(path.read_bytes())
-        result = translate(text)
-        if result != text and "\0" not in text:
-            write_file(path, os.fsencode(result))
-            path.chmod(stat.S_IMODE(status.st_mode))
-            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+        if _copy(content, extent_of(content, location), path, self._count):
+            return
+        if location is not None:  # the next attempt fetches that pack again
+            (self._files.state_dir / location.pack / COMPLETE).unlink(missing_ok=True)
+        raise OSError(errno.EIO, "the stored copy is damaged", state.name)
 
-    def _scan(self) -> Iterator[tuple[str, os.stat_result]]:
-        pending = [""] if os.path.isdir(self.root) else []
-        while pending:
-            parent = pending.pop()
-            for entry in os.listdir(self.root + parent):
-                name = f"{parent}/{entry}"
-                status = os.lstat(self.root + name)
-                needed = stat.S_IRWXU if stat.S_ISDIR(status.st_mode) else stat.S_IRUSR
-                if status.st_mode & needed != needed:
-                    os.chmod(self.root + name, status.st_mode | needed)
-                if entry == "__pycache__":
-                    continue
-                yield name, status
-                if stat.S_ISDIR(status.st_mode):
-                    pending.append(name)
+    def _count(self, nbytes: int) -> None:
+        self._done_bytes += nbytes
+        if self._files.activity.is_due():
+            percent = min(100 * self._done_bytes // max(self._total_bytes, 1), 100)
+            share = f"{percent} % of {format_size(self._total_bytes)}"
+            self._files.activity.progress(f"{_ACTIVITY}: {share}")
+
+    def _make_directory(self, name: bytes) -> None:
+        if name and name not in self._directories:
+            self._make_directory(name.rpartition(b"/")[0])
+            with suppress(FileExistsError):
+                os.mkdir(self._root + name)
+            self._directories.add(name)
+
+    def _link_text(self, state: PathState) -> bytes:
+        is_sent = is_below(os.fsdecode(state.target), self.paths.sent)
+        return os.fsencode(state.link_text) if is_sent else state.target
+
+    # -- the paths in the files -------------------------------------------------------------------
+
+    def _empty_index(self, wanted: Mapping[bytes, PathState]) -> CopyIndex:
+        directories = (
+            spelling
+            for spelling, path in self._command.places.items()
+            if spelling.startswith(b"/")
+            if path not in wanted or wanted[path].kind is not PathKind.FILE
+        )
+        places = map(os.fsencode, self.paths.places)
+        return CopyIndex({}, tuple(sorted(places)), tuple(sorted(directories)))
+
+    def _reused_to_examine(
+        self,
+        wanted: Mapping[bytes, PathState],
+        stale: Collection[bytes],
+        before: CopyIndex,
+        index: CopyIndex,
+    ) -> Iterable[PathState]:
+        """Return the reused files that this attempt may change, or whose search is outdated."""
+        if before.searched_for != index.searched_for:
+            return [wanted[name] for name in self._reused]
+        has_other_places = before.translated_for != index.translated_for
+        return [
+            wanted[name]
+            for name, file in self._reused.items()
+            if name in stale
+            or file.remembered
+            or (has_other_places and has_paths(name, file.version[0], is_result=False))
+        ]
+
+    def _examine(
+        self, states: Collection[PathState], search: PathSearch
+    ) -> dict[bytes, CopiedFile]:
+        """Translate and search files, and return their entries."""
+        returned = TranslatedResults(self._copy.path).read()
+        found: dict[bytes, CopiedFile] = {}
+        for state in states:
+            self._files.activity.count(f"{_ACTIVITY}: checking paths", len(found), len(states))
+            content, path, remembered = state.content, self._root + state.path, b""
+            if content is not None:
+                is_text = has_paths(state.path, content.nbytes, is_result=content in returned)
+                if is_text and rewrite(path, self.paths.to_copy):
+                    content = None
+                remembered = search.find(path)
+            found[state.path] = CopiedFile(version_of(os.lstat(path)), content, remembered)
+        return found
+
+    def _remembered(self, index: CopyIndex) -> RememberedPaths:
+        remembered = RememberedPaths(self._root, self._command.working)
+        for name, file in index.files.items():
+            if file.remembered:
+                remembered.watch(name, file.remembered)
+                index.files[name] = replace(file, version=version_of(os.lstat(self._root + name)))
+        return remembered
+
+    def _restore(
+        self, earlier: Mapping[bytes, PathState], remembered: RememberedPaths, search: PathSearch
+    ) -> None:
+        """Move the earlier attempt's results in. They are not in the baseline, so they return."""
+        move_tree(bytes(self._files.run_results.files), self._root)
+        for number, (name, state) in enumerate(earlier.items()):
+            self._files.activity.count("its earlier results", number, len(earlier))
+            if state.content is None:
+                continue
+            if has_paths(name, state.content.nbytes, is_result=True):
+                rewrite(self._root + name, self.paths.to_copy)
+            if path := search.find(self._root + name):
+                remembered.watch(name, path)
 
 
-def _has_paths(name: str, nbytes: int, *, is_result: bool) -> bool:
-    """Return whether a file's paths are translated. A submitted list may be training data."""
-    is_list = is_result and name.endswith(_LIST_ENDINGS) and nbytes <= _READ_BYTES
-    return is_list or name.endswith(".sh") or is_translated(name, nbytes)
+def move_tree(source: bytes, target: bytes) -> None:
+    """Move a path if it exists, and merge directories. A second call completes the first."""
+    if not os.path.lexists(source):
+        return
+    if _is_directory(source) and _is_directory(target):
+        for entry in os.listdir(source):
+            move_tree(os.path.join(source, entry), os.path.join(target, entry))
+        with suppress(OSError):
+            os.rmdir(source)
+        return
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    os.rename(source, target)
 
 
-def _version(status: os.stat_result) -> _Version:
-    if stat.S_ISDIR(status.st_mode):
-        return ()
-    return status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino
+def _is_directory(path: bytes) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)
 
 
-def _copy(content: FileContent, location: PackLocation | None, path: str) -> bool:
-    """Write a real copy, since a script can write through a hard link. Return if it is intact."""
-    stream = DataStream([extent_of(content, location)])
+def _copy(
+    content: FileContent, source: Extent, path: bytes, on_write: Callable[[int], None]
+) -> bool:
+    """Write a file, and return whether it is intact."""
+    stream = DataStream([source])
     found = new_hash()
-    with open(path, "xb") as file:
+    with open(path, "wb") as file:
         for start in range(0, content.nbytes, _READ_BYTES):
             try:
                 part = stream.read(start, _READ_BYTES)
@@ -220,4 +343,5 @@ def _copy(content: FileContent, location: PackLocation | None, path: str) -> boo
                 return False
             found.update(part)
             file.write(part)
+            on_write(len(part))
     return found.digest()[:DIGEST_BYTES] == content.digest

@@ -3,15 +3,19 @@
 import os
 import shlex
 import time
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import typer
 
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import member_status, read_status
+from greedw_cli.scripts.command.whole.earlier_runs import EarlierRuns
 from greedw_cli.scripts.command.whole.following import WholeRunFollower
 from greedw_cli.scripts.command.whole.packing import PackedRun, WholeRunOptions
 from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.call import SCHEMA
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import ProvideCredentials
@@ -23,7 +27,7 @@ from greedw_daemon.control.whole_run_calls import (
 )
 from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.whole_runs.directories import program_files, read_sent_run
-from greedw_daemon.whole_runs.staging import locked_project
+from greedw_daemon.whole_runs.staging import finish_interrupted, interrupted_plans, locked_project
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import JobId
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
@@ -47,9 +51,11 @@ def run_whole(
     for note in chosen.notes:
         print_stderr(f"note: {note}")
     try:
-        with locked_project(project, is_shared=True):
+        with _settled(project):
             packed = PackedRun(command, interpreter, project, options)
             packed.check(chosen.hosts)
+            for note in EarlierRuns(state_dir, project).notes(packed.task, packed.sizes):
+                print_stderr(f"note: {note}")
             files = packed.upload_project(client)
     except OSError as error:
         raise DaemonError(f"the project cannot be read: {error}") from error
@@ -108,6 +114,19 @@ def resume_whole(
     elif detach:
         print_line(run.id)
     return code
+
+
+@contextmanager
+def _settled(project: str) -> Generator[None]:
+    """Keep a project free of partial deliveries."""
+    with ExitStack() as lock:
+        with reporting_wait(lambda: "another run's results are entering the project"):
+            lock.enter_context(locked_project(project, is_shared=True))
+            if interrupted_plans(project):
+                lock.close()
+                lock.enter_context(locked_project(project))
+                finish_interrupted(project)
+        yield
 
 
 def _detach(follower: WholeRunFollower) -> str:

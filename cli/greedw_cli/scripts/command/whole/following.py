@@ -11,7 +11,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.scripts.command.attachment import awaits_second_ctrl_c, ignore_duplicate
 from greedw_cli.scripts.command.background import POLL_S, ScriptOutput
-from greedw_cli.waiting import WaitLine
+from greedw_cli.waiting import WaitLine, reporting_wait
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.whole_run_calls import (
     ChangeWholeRun,
@@ -119,11 +119,21 @@ class WholeRunFollower:
                 self._close_output()
                 return
             if run.phase is SentPhase.DELIVERING and not self._files.receipt.exists():
-                deliver(self._files, run.order.submission)
+                self._deliver()
                 with suppress(DaemonError):  # the daemon also finds the receipt by itself
                     self._client.send(ChangeWholeRun(self._id, RunAction.RETRY))
             self._show_wait()
             time.sleep(POLL_S)
+
+    def _deliver(self) -> None:
+        self._wait.close()
+        files = self._files
+        try:
+            near = Path.cwd()
+        except FileNotFoundError:
+            near = None
+        with reporting_wait(lambda: f"its results: {files.activity.read() or 'delivering them'}"):
+            deliver(files, self._run.order.submission, near)
 
     def _copy_output(self) -> None:
         if self._output is None and all(path.exists() for path in self._files.outputs):

@@ -3,7 +3,8 @@
 import os
 import re
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +18,7 @@ from greedw_cli.jobs.data_digests import DataDigests
 from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.jobs.program_start import UploadProgress, upload_packed
 from greedw_cli.scripts.command.whole.command_code import find_code
+from greedw_cli.scripts.command.whole.earlier_runs import task_of
 from greedw_cli.scripts.command.whole.project_selection import (
     IGNORE_FILE,
     ProjectSelection,
@@ -78,18 +80,29 @@ class PackedRun:
         self._project = project
         self._options = options
         self._words = command.python_arguments or command.words
-        self._code = find_code(self._words, interpreter)
+        with reporting_wait(lambda: "finding the command's modules and packages"):
+            self._code = find_code(self._words, interpreter)
+        self.task: Final = task_of(self._code.scripts, self._words)
         paths = map(os.fsdecode, (*self._code.scripts, *self._code.imported))
         self._sources = {path: Path(path).read_bytes() for path in paths}
         self._configurations: list[bytes] = []
         self._new_paths: list[str] = []
-        with closing(CredentialCheck(project)) as credentials:
+        started_s = time.monotonic()
+        listing = reporting_wait(
+            lambda: f"listing the project's files, for {time.monotonic() - started_s:.0f} s"
+        )
+        with closing(CredentialCheck(project)) as credentials, listing:
             words = list(map(os.fsdecode, self._code.words))
             used = {*self._sources, *named_paths(words)}
             self._files = ProjectSelection(project, used, credentials)
             self._launch = self._launch_settings()
             public = self._launch.variables.keys() - self._launch.credentials
             self._add_paths([*words, *(os.fsdecode(self._launch.variables[n]) for n in public)])
+
+    @property
+    def sizes(self) -> Mapping[str, int | None]:
+        """The selected paths, with the size of each file."""
+        return self._files.sizes
 
     def check(self, hosts: Sequence[ListedHost]) -> None:
         """List the files, and refuse a project that no other host accepts."""
@@ -106,7 +119,8 @@ class PackedRun:
         print_stderr(f"Files sent with the run: {self._files.summary()}")
         for note in self._notes(hosts):
             print_stderr(f"note: {note}")
-        for main in map(os.fsdecode, self._code.scripts[:1]):
+        if self._code.scripts:
+            main = os.fsdecode(self._code.scripts[0])
             if os.path.realpath(main) not in self._files.sizes and not is_machine_path(main):
                 name = os.path.relpath(main)
                 raise DaemonError(f"{name} is among the omitted files", hint=f"add --with {name}")
@@ -169,8 +183,12 @@ class PackedRun:
         for path in (*aliases, *modules, *named_paths(words)):
             if os.path.exists(path):
                 files.add_named(path, may_be_hidden=path in arguments)
-            elif _existing_directory(path) != os.sep and not is_machine_path(path):
-                self._new_paths += [] if files.is_ignored(path + os.sep) else [path]
+            elif self._may_be_output(path):
+                self._new_paths.append(path)
+
+    def _may_be_output(self, path: str) -> bool:
+        is_foreign = _existing_directory(path) == os.sep or is_machine_path(path)
+        return not (is_foreign or self._files.is_ignored(path + os.sep))
 
     def _add_frame(self, states: dict[str, PathState]) -> None:
         """Add the links for other spellings, and the directories in which outputs are created."""
@@ -211,6 +229,8 @@ class PackedRun:
             umask=umask,
             user=os.geteuid(),
             is_detached=self._options.is_detached,
+            words=tuple(map(os.fsencode, self._words)),
+            task=self.task,
         )
 
     def _literals(self) -> list[str]:

@@ -1,0 +1,88 @@
+"""Notes on the relation between a new run and the other runs of its project."""
+
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from greedw_cli import formatting
+from greedw_cli.scripts.command.whole.project_selection import IGNORE_FILE
+from greedw_daemon.whole_runs.directories import (
+    SentFiles,
+    read_command,
+    read_sent_run,
+    sent_run_ids,
+)
+from greedw_daemon.whole_runs.path_lists import PathList, WholeCommand
+from greedw_p2p.errors import GreedwError
+from greedw_p2p.program_errors import format_names
+from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
+
+_STAGE: Final = re.compile(
+    r"(?:--?(?:do[_-])?|[\w.-]+=)?"
+    r"(eval(?:uate)?|test|predict|infer(?:ence)?|validate|export|prepare|preprocess)(?:[_-]only)?"
+)
+"""An argument with which one script does other work than its training."""
+
+_LARGE_RESULTS_BYTES: Final = 10**9
+
+
+def task_of(scripts: Sequence[bytes], words: Sequence[str]) -> bytes:
+    """Return a value that the runs of a sweep share."""
+    stages = sorted({found[1] for word in words if (found := _STAGE.fullmatch(word))})
+    return b"\0".join([*(scripts or map(os.fsencode, words[:1])), *map(os.fsencode, stages)])
+
+
+class EarlierRuns:
+    """The runs of one project that this machine has submitted."""
+
+    def __init__(self, state_dir: Path, project: str) -> None:
+        """Call this with the project's lock, so that no results arrive before the snapshot."""
+        self._state_dir = state_dir
+        self._project = os.fsencode(project)
+        runs: list[SentRun] = []
+        for name in sent_run_ids(state_dir):
+            with suppress(GreedwError):
+                runs += filter(None, [read_sent_run(state_dir, name)])
+        self._runs = sorted(runs, key=lambda run: run.position)
+
+    def notes(self, task: bytes, sizes: Mapping[str, int | None]) -> Iterator[str]:
+        """Yield the notes for a submission with these files."""
+        awaited = (run for run in self._runs if not self._has_delivered(run))
+        others = [run.id for run in awaited if (one := self._command(run)) and one.task != task]
+        if others:
+            yield (
+                f"this run gets the files as they are now, without the results of "
+                f"{format_names(others)}. If it needs those, submit it after greedw run --attach "
+                f"{others[-1]}, or put both commands into one shell script"
+            )
+        nbytes = sum(sizes.get(name) or 0 for name in self._newest_results())
+        if nbytes >= _LARGE_RESULTS_BYTES and 2 * nbytes > sum(filter(None, sizes.values())):
+            yield (
+                f"{formatting.size(nbytes)} of the project are new results, which this machine "
+                f"stores with the run. If no run reads them, list them in {IGNORE_FILE}"
+            )
+
+    def _has_delivered(self, run: SentRun) -> bool:
+        if run.phase is SentPhase.DELIVERING:
+            return SentFiles.of(self._state_dir, run).receipt.exists()
+        return run.phase is SentPhase.ENDED
+
+    def _command(self, run: SentRun) -> WholeCommand | None:
+        """Return the command of a run of this project."""
+        with suppress(OSError, GreedwError):
+            command = read_command(self._state_dir, run.order.submission)
+            return command if command.project == self._project else None
+        return None
+
+    def _newest_results(self) -> set[str]:
+        """Return the results that have arrived since this machine's last submission."""
+        names = set[str]()
+        for run in self._runs:
+            files = SentFiles.of(self._state_dir, run)
+            with suppress(OSError, GreedwError):
+                if files.receipt.stat().st_mtime >= self._runs[-1].order.submission.started_s:
+                    names.update(PathList.decode(files.results.read_bytes()).by_name())
+        return names

@@ -1,0 +1,204 @@
+"""Finds an attempt's results in the project's directory, and moves them to the run's own.
+
+The results are the paths that differ from the baseline. Compiled modules and new Python
+environments are none, because they work only on this machine. Their list is stored before any file
+moves, so another process can complete the work after a crash.
+
+All functions and methods block, and raise OSError.
+"""
+
+import os
+import re
+import stat
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from greedw_daemon.store.local import remove_tree
+from greedw_daemon.store.project_copies import scan, version_of
+from greedw_daemon.system.file_systems import ChangeTimes, change_times_at
+from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.path_lists import (
+    PathKind,
+    PathList,
+    PathState,
+    WholeCommand,
+    sync_paths,
+)
+from greedw_daemon.whole_runs.translation import (
+    PathTranslator,
+    TranslatedResults,
+    has_paths,
+    rewrite,
+)
+from greedw_daemon.whole_runs.workspace import Baseline, UnfinishedFiles, move_tree
+from greedw_p2p.errors import StateDirError
+from greedw_p2p.record import unpack
+from greedw_p2p.shipping.manifest import FileContent, hash_file
+from greedw_p2p.sizes import format_size
+
+_ENVIRONMENT_MARKERS: Final = (b"/pyvenv.cfg", b"/conda-meta")
+_ENVIRONMENT_PART: Final = re.compile(
+    rb"s?bin|lib(64|exec)?|include|share|etc|man|ssl|pyvenv\.cfg|CACHEDIR\.TAG|\.gitignore|\.lock"
+    rb"|conda-meta|condabin|compiler_compat|\w+-conda[\w-]*"
+)
+"""Any other entry of an environment's directory may be a result."""
+
+_ACTIVITY: Final = "the list of its results"
+
+
+class ResultCollector:
+    """The end of one attempt."""
+
+    def __init__(self, files: HostedFiles, command: WholeCommand, project: PathList) -> None:
+        self._files = files
+        self._run = files.run_results
+        self._copy = files.project_copy(command.project)
+        # Release 0.7.0 has run each command in the run's own directory.
+        self._has_own_copy = not self._run.read_key()
+        self._root = bytes(self._run.files) if self._has_own_copy else self._copy.root
+        self._paths = PathTranslator(os.fsdecode(self._root), command)
+        self._submitted = project.by_path()
+        self._copies: list[bytes] = []
+        """The files with their submitted content that no later run can reuse."""
+
+        self._translated: list[FileContent] = []
+        self._done_bytes = self._total_bytes = 0
+
+    def list_results(self) -> PathList:
+        """Return the written and the removed paths, after making them durable."""
+        if not self._files.baseline.exists():
+            return self._earlier_results()
+        baseline = unpack(self._files.baseline.read_bytes(), Baseline)
+        if not self._has_own_copy:  # the start may have been interrupted
+            move_tree(bytes(self._run.files), self._root)
+        found = self._scan(baseline)
+        changed = {n for n, one in found.items() if baseline.versions.get(n) != version_of(one)}
+        if change_times_at(os.fsdecode(self._root)) is ChangeTimes.UNRELIABLE:
+            changed |= {name for name in found.keys() - changed if self._has_other_bytes(name)}
+        sizes = (found[name].st_size for name in changed if stat.S_ISREG(found[name].st_mode))
+        self._total_bytes = sum(sizes)
+        results = list(self._results(self._root, sorted(changed)))
+        listed = {state.path for state in results}
+        unlisted = found.keys() - listed if self._has_own_copy else changed - listed
+        self._copies = list(unlisted)
+        self._files.activity.progress(f"{_ACTIVITY}: writing them to the disk")
+        sync_paths([os.fsdecode(self._root + name) for name in listed], self._files.state_dir)
+        TranslatedResults(self._copy.path).add(self._translated)
+        results += map(PathState, self._submitted.keys() - found.keys())
+        return PathList.of(results, continues=baseline.continues)
+
+    def put_away(self, results: PathList) -> None:
+        """Move the listed results, and free the project's directory for the next run."""
+        _unlink_all(self._root, self._copies)
+        if self._has_own_copy:
+            return
+        if self._files.baseline.exists():
+            self._files.activity.progress(f"{_ACTIVITY}: moving them")
+            names = {state.path for state in results.states if state.kind is not PathKind.ABSENT}
+            target = bytes(self._run.files)
+            tops = [name for name in names if name.rpartition(b"/")[0] not in names]
+            for name in tops:
+                move_tree(self._root + name, target + name)
+            parents = {os.path.dirname(root + n) for root in (self._root, target) for n in tops}
+            sync_paths(list(map(os.fsdecode, parents)), self._files.state_dir)
+        self._copy.end_use()
+
+    def free_space(self) -> None:
+        """Delete the unchanged files. Call it only when the list of results is stored."""
+        if not self._has_own_copy:
+            self._copy.remove_unchanged()
+
+    def _earlier_results(self) -> PathList:
+        """Return the results of an attempt whose command has not started."""
+        continues = self._run.list.exists()
+        earlier = self._run.present_states()
+        # An incomplete copy may have filled the disk.
+        if self._has_own_copy:
+            _unlink_all(self._root, self._submitted.keys() - earlier.keys())
+        elif self._files.unfinished.exists():
+            names = unpack(self._files.unfinished.read_bytes(), UnfinishedFiles).names
+            _unlink_all(self._root, names)
+        return PathList.of(self._results(bytes(self._run.files), earlier), continues=continues)
+
+    def _scan(self, baseline: Baseline) -> dict[bytes, os.stat_result]:
+        """Return the paths, after deleting the new ones that are no results."""
+        found: dict[bytes, os.stat_result] = {}
+        for name, status in scan(self._root):
+            found[name] = status
+            if stat.S_ISDIR(status.st_mode):
+                self._files.activity.progress(_ACTIVITY)
+        new = found.keys() - baseline.versions.keys() - self._submitted.keys()
+        if not (disposable := _disposable(new)):
+            return found
+        self._files.activity.progress(f"{_ACTIVITY}: deleting compiled modules and environments")
+        for name in disposable:
+            remove_tree(Path(os.fsdecode(self._root + name)))
+        emptied = {name.rpartition(b"/")[0] for name in disposable} & new
+        for name in emptied:
+            with suppress(OSError):
+                os.rmdir(self._root + name)
+        for name in new:
+            if not os.path.lexists(self._root + name):
+                del found[name]
+        return found
+
+    def _has_other_bytes(self, name: bytes) -> bool:
+        """Return whether a file has changed without a new version, as through a memory map."""
+        state = self._submitted.get(name)
+        if state is None or state.content is None:
+            return False
+        self._files.activity.progress(f"{_ACTIVITY}: {os.path.basename(state.name)}")
+        return hash_file(os.fsdecode(self._root + name)) != state.content
+
+    def _results(self, root: bytes, names: Collection[bytes]) -> Iterator[PathState]:
+        for name in names:
+            is_translated = self._translate(root + name)
+            state = PathState.read(os.fsdecode(root + name), self._content_of)
+            state = replace(state, path=name, target=self._origin_target(state.target, root))
+            if is_translated and state.content is not None:
+                self._translated.append(state.content)
+            if state.kind is not PathKind.OTHER and state != self._submitted.get(name):
+                yield state
+
+    def _translate(self, path: bytes) -> bool:
+        with suppress(OSError, StateDirError):  # the host's paths then stay in the file
+            if has_paths(path, os.path.getsize(path), is_result=True):
+                return rewrite(path, self._paths.to_origin)
+        return False
+
+    def _origin_target(self, target: bytes, root: bytes) -> bytes:
+        prefix = next((one for one in (root, self._root) if target.startswith(one + b"/")), None)
+        return b"" if prefix is None else target.removeprefix(prefix)
+
+    def _content_of(self, path: str) -> FileContent:
+        return hash_file(path, self._count)
+
+    def _count(self, nbytes: int) -> None:
+        self._done_bytes += nbytes
+        if self._files.activity.is_due():
+            total = max(self._total_bytes, self._done_bytes)
+            share = f"{100 * self._done_bytes // total} % of {format_size(total)}"
+            self._files.activity.progress(f"{_ACTIVITY}: {share}")
+
+
+def _disposable(new: Collection[bytes]) -> list[bytes]:
+    """Return the directories of compiled modules, and the parts of environments."""
+    markers = (name for name in new if name.endswith(_ENVIRONMENT_MARKERS))
+    environments = {name.rpartition(b"/")[0] for name in markers}
+    parts = ((name, *name.rpartition(b"/")) for name in new)
+    return [
+        name
+        for name, parent, _, entry in parts
+        if entry == b"__pycache__"
+        or (parent in environments and _ENVIRONMENT_PART.fullmatch(entry))
+    ]
+
+
+def _unlink_all(root: bytes, names: Iterable[bytes]) -> None:
+    for name in names:
+        with suppress(OSError):  # directories stay
+            os.unlink(root + name)

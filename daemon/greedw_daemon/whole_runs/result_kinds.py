@@ -1,0 +1,75 @@
+"""Recognizes the results that do not belong with the others: tables, own directories and links.
+
+Names and sizes are the only evidence. A wrong "no" only keeps more results staged.
+"""
+
+import os
+import re
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from greedw_daemon.whole_runs.path_lists import PathState
+from greedw_p2p.record import DIGEST_BYTES
+from greedw_p2p.shipping.manifest import DataStream, FileContent, new_hash
+
+_TABLE: Final = re.compile(r".*\.(csv|tsv|jsonl|log|out)", re.IGNORECASE)
+_RECORD: Final = re.compile(
+    r"(.*[._-])?(results?|scores?|metrics|logs?|summary|leaderboard|history|experiments|runs)"
+    r"\.(csv|tsv|jsonl?|txt|md|xlsx|ya?ml)|.*\.(log|db|sqlite3?)",
+    re.IGNORECASE,
+)
+_MODEL_PART: Final = re.compile(r"vocab|label|class|token|merges|index|dict", re.IGNORECASE)
+_CHECKPOINT: Final = re.compile(r"(checkpoint|ckpt|epoch|(global.?)?step|iter)\w?[\W_]*\d", re.I)
+_LOGGER_LINK: Final = re.compile(r".*(\.log|/latest-run|/(logs?|wandb)/latest)")
+_NUMBER: Final = re.compile(r"\d")
+_READ_BYTES: Final = 2**23
+
+
+def is_shared_table(result: PathState, submitted: PathState | None, fetched: str) -> bool:
+    """Return whether a file collects rows of many runs. ``fetched`` is the run's version."""
+    directory, name = os.path.split(result.name)
+    if result.content is None or _MODEL_PART.search(name):
+        return False
+    if submitted is None or submitted.content is None:
+        # A logger that numbers its directories gives each of the queued runs the same one.
+        is_numbered = os.path.basename(directory).startswith("version_")
+        return not is_numbered and bool(_TABLE.fullmatch(name) or _RECORD.fullmatch(name))
+    is_longer = result.content.nbytes > submitted.content.nbytes > 0
+    return bool(_RECORD.fullmatch(name)) or (is_longer and _starts_with(fetched, submitted.content))
+
+
+def is_logger_link(name: str) -> bool:
+    """Return whether a link only leads to a log, or to the newest of a logger's directories."""
+    return bool(_LOGGER_LINK.fullmatch(name))
+
+
+def is_numbered(directory: str) -> bool:
+    """Return whether a directory's name has a time, a seed or an id, and is no checkpoint's."""
+    name = os.path.basename(directory)
+    return bool(_NUMBER.search(name)) and not _CHECKPOINT.match(name)
+
+
+class CommandNames:
+    """The paths and the values in a command's arguments."""
+
+    def __init__(self, words: Sequence[str], working: str) -> None:
+        parts = {part for word in words for part in (word, *re.split("[=,]", word)) if part}
+        values = [part for part in parts if not part.startswith("-")]
+        self._paths: Collection[str] = {os.path.normpath(os.path.join(working, v)) for v in values}
+        self._parents = set(map(os.path.dirname, self._paths))
+        choices = "|".join(map(re.escape, values)) or "(?!)"
+        self._value = re.compile(rf"(?<![\d.])({choices})(?![\d.a-z])")
+
+    def has(self, directory: str) -> bool:
+        """Return whether the command names a directory or a file in it, or gives it its name."""
+        name = os.path.basename(directory)
+        has_value = self._value.search(name) and not _CHECKPOINT.match(name)
+        return directory in self._paths or directory in self._parents or bool(has_value)
+
+
+def _starts_with(path: str, start: FileContent) -> bool:
+    stream = DataStream([(os.fsencode(path), 0, start.nbytes)])
+    found = new_hash()
+    for offset in range(0, start.nbytes, _READ_BYTES):
+        found.update(stream.read(offset, _READ_BYTES))
+    return found.digest()[:DIGEST_BYTES] == start.digest
