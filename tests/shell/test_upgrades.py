@@ -1,4 +1,4 @@
-"""Upgrades of real clusters to another version of greedw while a job runs."""
+"""Upgrades of real clusters to another version of greedw while a job or a run is in progress."""
 
 import contextlib
 import hashlib
@@ -250,6 +250,8 @@ def add_own_schedule(sample, release):
 @pytest.mark.parametrize(
     ("version", "schedule"),
     [
+        ("0.7.0", "none"),
+        ("0.7.0", "own"),
         ("0.6.0", "none"),
         ("0.6.0", "own"),
         ("0.5.0", "none"),
@@ -348,7 +350,7 @@ def wait_for_samples(cluster, job):
     cluster.wait_for(lambda: set(samples() - before) == set(cluster.daemons), UPGRADE_S, what)
 
 
-@pytest.mark.parametrize("version", ["0.6.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.7.0", "0.6.0", "0.5.0"])
 def test_upgrade_keeps_a_running_job_on_both_members(released_pair, greedw):
     cluster, upgrade = released_pair
     a = cluster.first
@@ -375,9 +377,77 @@ def test_upgrade_keeps_a_running_job_on_both_members(released_pair, greedw):
     assert stop_and_audit(greedw, cluster, job)
 
 
+GATED_SCRIPT = """
+import pathlib, sys, time
+
+case, gates = sys.argv[1], pathlib.Path(bytes.fromhex(sys.argv[2]).decode())
+results = pathlib.Path("results", case)
+results.mkdir(parents=True, exist_ok=True)
+(results / "first.txt").write_text(f"first result of {case}")
+print("before the gate")
+with (gates / "starts").open("a") as starts:
+    print(case, file=starts)
+while not (gates / "open").exists():
+    time.sleep(0.05)
+(results / "last.txt").write_text(f"last result of {case}")
+print("after the gate")
+"""
+
+
+@pytest.mark.parametrize("version", ["0.7.0"])
+def test_upgrade_keeps_a_running_and_a_queued_whole_run(released_pair, greedw, tmp_path):
+    cluster, upgrade = released_pair
+    a = cluster.first
+    project, gates, errors = tmp_path / "project", tmp_path / "gates", tmp_path / "errors.txt"
+    project.mkdir()
+    gates.mkdir()
+    (project / "train.py").write_text(GATED_SCRIPT)
+    starts = gates / "starts"
+    starts.touch()
+    run = [sys.executable, "-P", "-m", "greedw_cli", "run", "--state-dir", a.state_dir, "--on", "b"]
+    address = bytes(gates).hex()  # a path would be sent, and lead to the host's copy
+    options = {"cwd": project, "env": os.environ | a.environment, "text": True}
+
+    def wait_for_states(*expected):
+        def are_reached():
+            return tuple(one["state"] for one in a.status()["runs"]) == expected
+
+        cluster.wait_for(are_reached, TRAIN_S, f"the states {expected}")
+
+    with (
+        errors.open("w") as sink,
+        subprocess.Popen(
+            [*run, "train.py", "running", address], stdout=subprocess.PIPE, stderr=sink, **options
+        ) as attached,
+    ):
+        try:
+            cluster.wait_for(starts.read_text, TRAIN_S, "the first run's start")
+            detach = [*run, "--detach", "train.py", "queued", address]
+            queued = subprocess.check_output(detach, timeout=TRAIN_S, **options).strip()
+            wait_for_states("running", "queued")
+            upgrade()
+            wait_for_states("running", "queued")
+            (gates / "open").touch()
+            output, _ = attached.communicate(timeout=TRAIN_S)
+        finally:
+            attached.kill()
+    expected = 0, "before the gate\nafter the gate\n"
+    assert (attached.returncode, output) == expected, errors.read_text()
+    wait_for_states("finished", "finished")
+    assert starts.read_text().split() == ["running", "queued"]
+    results = project / "results"
+    assert {str(file.relative_to(results)): file.read_text() for file in results.glob("*/*")} == {
+        f"{case}/{name}.txt": f"{name} result of {case}"
+        for case in ("running", "queued")
+        for name in ("first", "last")
+    }
+    result = greedw("run", "--attach", queued, "--state-dir", a.state_dir)
+    assert (result.code, result.out) == expected, result
+
+
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 @pytest.mark.parametrize("case", ["before", "after"])
-@pytest.mark.parametrize("version", ["0.6.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.7.0", "0.6.0", "0.5.0"])
 def test_upgrade_keeps_a_script_before_and_after_its_hand_over(
     released_pair, tmp_path, version, case
 ):
@@ -619,6 +689,33 @@ def test_running_script_imports_a_framework_after_an_upgrade(pytestconfig, tmp_p
     output = output_after_upgrade(version, LATE_FRAMEWORKS, pytestconfig, tmp_path)
 
     assert output.count("upgraded before this script imported") == 3, output
+
+
+LATE_REAL_FRAMEWORKS = """
+import sys, unittest.mock
+from greedw_cli.scripts.script_process import process_hook, training_process
+from greedw_p2p.adapters import running
+from greedw_p2p.adapters.frameworks import plain_loop
+
+running.install_adapters(unittest.mock.Mock(is_member=False))
+print(flush=True)
+input()  # the upgrade
+
+import lightning.pytorch, transformers.trainer
+
+for name in ("lightning.pytorch", "transformers.trainer"):
+    print(name, "has an adapter:", running._ADAPTERS[name][0] in sys.modules)
+"""
+
+
+@pytest.mark.skipif(
+    not all(map(find_spec, ("lightning", "transformers"))), reason="needs the frameworks"
+)
+def test_running_script_of_0_7_0_gets_the_current_adapters_after_an_upgrade(pytestconfig, tmp_path):
+    output = output_after_upgrade("0.7.0", LATE_REAL_FRAMEWORKS, pytestconfig, tmp_path)
+
+    assert output.count("has an adapter: True") == 2, output
+    assert "upgraded before this script imported" not in output
 
 
 FIRST_CHECKPOINT = """
