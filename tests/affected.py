@@ -29,6 +29,7 @@ PROGRAMS = (
 )
 SCRIPTS = "scripts adapters cli/scripts description pytorch runs slurm stored/test_stored_runs.py"
 RANKS = "ranks"
+WHOLE_RUNS = "whole_runs stored/test_stored_whole_runs.py shell/test_upgrades.py"
 SETUP = "upgrading shell/test_up*.py shell/test_ssh_setup.py"
 RESULTS = "stored runs shell/test_resume.py shell/test_*checkpoints.py shell/test_*results.py"
 COMMANDS = "cli shell/test_monitoring.py shell/test_web.py"
@@ -41,7 +42,7 @@ TESTS_OF = {
         "testing": ["links node reduction simulation cli/experiments"],
         "explain": ["explain", COMMANDS],
         "ranks": [RANKS, "simulation"],
-        "whole_runs": ["whole_runs simulation"],
+        "whole_runs": [WHOLE_RUNS, "simulation"],
         "pending": [SCRIPTS, "simulation"],
         "data jobs kernels models optim": [JOBS],
         "analysis loading program_errors.py programs pytorch": [PROGRAMS, SCRIPTS],
@@ -54,10 +55,10 @@ TESTS_OF = {
         "data_plane": [CLUSTER, RANKS, "data_plane"],
         "cluster configuration network security": [MEMBERS, SETUP, CLUSTER],
         "jobs worker": [JOBS, PROGRAMS, "whole_runs", SCRIPTS],
-        "datasets programs store": [PROGRAMS, SCRIPTS, "shell/test_data_transfer.py whole_runs"],
+        "datasets programs store": [PROGRAMS, SCRIPTS, WHOLE_RUNS, "shell/test_data_transfer.py"],
         "checkpoints cleaning history old_records.py": [RESULTS, "daemon shell/test_clean.py"],
         "runs": [SCRIPTS, RANKS],
-        "whole_runs": ["whole_runs"],
+        "whole_runs": [WHOLE_RUNS],
         "rank_process ranks": [RANKS],
         "events monitoring": [COMMANDS],
         "trial.py upgrading": [SETUP, "test_public_names.py"],
@@ -65,7 +66,7 @@ TESTS_OF = {
     },
     "cli": {"greedw": [SCRIPTS]},
     "cli/greedw_cli": {
-        "scripts": [SCRIPTS, RANKS, "whole_runs"],
+        "scripts": [SCRIPTS, RANKS, "whole_runs stored/test_stored_whole_runs.py"],
         "slurm": ["slurm"],
         "cluster machine setup": [MEMBERS, SETUP, "cli"],
         "diagnosis observation web": [COMMANDS],

@@ -37,6 +37,7 @@ OMITTED = (
     "control.sock",
     "runs/*/spare-*",
     "runs/*/emergency-space",
+    "hosted/*/*/emergency-space",
 )
 """Files that greedw recreates. Those that reserve disk space are random bytes."""
 
@@ -73,6 +74,7 @@ class Release:
     def __init__(self, source, sample):
         self.sample = sample
         self.daemons = {}
+        self.daemon_program = ("-m", "greedw_daemon")
         self._commands = []
         self._ports = {name: free_port() for name in (*MEMBERS, GUEST)}
         kept = {name: value for name, value in os.environ.items() if "GREEDW" not in name}
@@ -115,7 +117,7 @@ class Release:
     def start(self, *names):
         for name in names:
             listen = f"127.0.0.1:{self._ports[name]}"
-            command = [self.python, "-P", "-m", "greedw_daemon", "--name", name]
+            command = [self.python, "-P", *self.daemon_program, "--name", name]
             command += ["--state-dir", name, "--listen", listen]
             lab = {"GREEDW_LAB": f"{name}:{self._conditions}"} if self._conditions else {}
             with (self.sample.parent / f"{name}.log").open("ab") as log:
@@ -213,33 +215,33 @@ def main():
         kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, help=text)
     options = parser.parse_args()
     scenario, target = scenarios.get(options.kind, run_cluster), HERE / (options.kind or "")
-    target.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
-        source, sample = Path(scratch) / "source", Path(scratch) / "sample"
-        sample.mkdir()
-        if Path(options.commit).is_dir():
-            source = Path(options.commit).absolute()
-        else:
-            archive = subprocess.run(
-                ["git", "archive", options.commit],
-                cwd=HERE.parents[1],
-                stdout=subprocess.PIPE,
-                check=True,
-            )
-            source.mkdir()
-            subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True)
-        release = Release(source, sample)
-        try:
-            scenario(release)
-        except BaseException:
-            for log in sorted(Path(scratch).glob("*.log")):
-                sys.stderr.write(f"--- {log.name}\n{log.read_text()[-3000:]}\n")
-            raise
-        finally:
-            release.kill_scripts()
-            release.kill()
-        pack(target / f"{options.name}.tar.xz", {path.name: path for path in sample.iterdir()})
-        pack(HERE / "code" / f"{options.name}.tar.xz", code_of(source))
+        create(options.commit, scenario, Path(scratch), target / f"{options.name}.tar.xz")
+
+
+def create(commit, scenario, scratch, archive):
+    """Run a scenario in ``scratch / "sample"``, and store its files and the release's code."""
+    source, sample = scratch / "source", scratch / "sample"
+    sample.mkdir()
+    if Path(commit).is_dir():
+        source = Path(commit).absolute()
+    else:
+        files = subprocess.check_output(["git", "archive", commit], cwd=HERE.parents[1])
+        source.mkdir()
+        subprocess.run(["tar", "x"], cwd=source, input=files, check=True)
+    release = Release(source, sample)
+    try:
+        scenario(release)
+    except BaseException:
+        for log in sorted(scratch.glob("*.log")):
+            sys.stderr.write(f"--- {log.name}\n{log.read_text()[-3000:]}\n")
+        raise
+    finally:
+        release.kill_scripts()
+        release.kill()
+    archive.parent.mkdir(exist_ok=True)
+    pack(archive, {path.name: path for path in sample.iterdir()})
+    pack(HERE / "code" / archive.name, code_of(source))
 
 
 def pack(target, files):
