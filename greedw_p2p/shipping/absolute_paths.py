@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.limits import MIB
+from greedw_p2p.shipping.exclusions import is_environment, is_hidden_or_generated
 from greedw_p2p.shipping.file_access import FileAccesses
 from greedw_p2p.shipping.file_layout import (
     ANY_ENTRY,
@@ -20,7 +21,7 @@ from greedw_p2p.shipping.file_layout import (
     is_translated,
     path_pattern,
 )
-from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated, parents_of
+from greedw_p2p.shipping.file_selection import parents_of
 
 ABSOLUTE_BYTES_MAX: Final = 10 * 1024 * MIB
 ABSOLUTE_FILES_MAX: Final = 100_000

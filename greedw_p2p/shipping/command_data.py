@@ -1,13 +1,14 @@
 """Selects the data of a command that has not run. Ranks fetch any other file when they open it.
 
 The paths in the command are sent, then the project's entries that its source or configuration
-mentions, then its other small entries. Private files and earlier checkpoints are left out.
+mentions, then its other small entries. Earlier checkpoints and the paths of ``exclusions.py`` are
+left out.
 """
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -15,10 +16,16 @@ from typing import Final
 from greedw_p2p.limits import MIB
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX
-from greedw_p2p.shipping.credentials import is_credential, may_hold_secret
-from greedw_p2p.shipping.file_layout import is_translated, is_within
-from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated, parents_of
-from greedw_p2p.shipping.project_files import is_foreign, is_general_directory, outputs_in
+from greedw_p2p.shipping.credentials import CredentialCheck
+from greedw_p2p.shipping.exclusions import PathExclusions, is_environment, is_hidden_or_generated
+from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.shipping.file_selection import parents_of
+from greedw_p2p.shipping.project_files import (
+    is_foreign,
+    is_general_directory,
+    outputs_in,
+    rule_directories,
+)
 
 _FILES_MAX: Final = 300_000
 _UNMENTIONED_BYTES_MAX: Final = 16 * MIB
@@ -53,43 +60,76 @@ def named_paths(words: Iterable[str]) -> list[str]:
 
 
 def select_data(
-    named: Sequence[str], projects: Iterable[str], texts: Iterable[bytes]
+    named: Sequence[str],
+    projects: Sequence[str],
+    texts: Iterable[bytes],
+    given: Collection[str] = (),
 ) -> dict[str, int]:
-    """Return the size of each file to send, by its absolute path."""
+    """Return the size of each file to send, by its absolute path.
+
+    Args:
+        named: the paths in the command.
+        projects: the directories whose entries are candidates.
+        texts: the source and configuration.
+        given: those of ``named`` that come from ``--with``.
+    """
     mentioned = {os.fsdecode(word) for text in texts for word in _MENTION.findall(text)}
     entries = [path for project in projects for path in _inputs_in(project)]
     likely = [*named, *(path for path in entries if os.path.basename(path) in mentioned)]
     others = sorted(set(entries) - set(likely))
-    sizes: dict[str, int] = {}
-    for paths, files_max, bytes_max in (
-        (likely, _FILES_MAX, ABSOLUTE_BYTES_MAX),
-        (others, _UNMENTIONED_FILES_MAX, _UNMENTIONED_BYTES_MAX),
-    ):
-        free_files, free_bytes = files_max, bytes_max
+    with closing(CredentialCheck(os.getcwd())) as check:
+        selector = _DataSelector(PathExclusions(rule_directories(os.getcwd(), *projects), check))
+        selector.add_named(named, given)
+        selector.add(likely, _FILES_MAX, ABSOLUTE_BYTES_MAX)
+        selector.add(others, _UNMENTIONED_FILES_MAX, _UNMENTIONED_BYTES_MAX)
+    return selector.sizes
+
+
+class _DataSelector:
+    def __init__(self, exclusions: PathExclusions) -> None:
+        self.sizes: Final[dict[str, int]] = {}
+        self._exclusions = exclusions
+        self._named: set[str] = set()
+        self._given: set[str] = set()
+
+    def add_named(self, named: Iterable[str], given: Iterable[str]) -> None:
+        """Record the paths to which other rules apply."""
+        self._named.update(named)
+        self._given.update(given)
+        for directory in filter(os.path.isdir, self._named):
+            self._exclusions.add_data(directory, is_given=directory in self._given)
+
+    def add(self, paths: Iterable[str], free_files: int, free_bytes: int) -> None:
+        """Add each path whose files still fit into the limits."""
         for path in dict.fromkeys(paths):
-            found = dict(
-                islice((one for one in _walk(path) if one[0] not in sizes), free_files + 1)
-            )
+            files = self._walk(path, is_given=path in self._given)
+            found = dict(islice((one for one in files if one[0] not in self.sizes), free_files + 1))
             if len(found) <= free_files and (nbytes := sum(found.values())) <= free_bytes:
-                free_files, free_bytes = free_files - len(found), free_bytes - nbytes
+                free_files -= len(found)
+                free_bytes -= nbytes
                 top = os.path.dirname(path)
-                sizes |= {
-                    file: size
-                    for file, size in found.items()
-                    if not holds_secret(file, top, is_used=file in named)
-                }
-    return sizes
+                self.sizes.update(one for one in found.items() if self._may_send(one[0], top))
 
+    def _may_send(self, path: str, top: str) -> bool:
+        name = path.removeprefix(top).lstrip(os.sep)
+        try:
+            status = os.stat(path)
+        except OSError:
+            return False
+        return not self._exclusions.reason_against(path, name, status, is_used=path in self._named)
 
-def holds_secret(path: str, top: str, *, is_used: bool) -> bool:
-    """Return whether a file below a directory may hold a credential, or is unreadable."""
-    with suppress(OSError):
-        name, size = path.removeprefix(top).lstrip(os.sep), os.path.getsize(path)
-        if is_credential(path, name, size) or not os.access(path, os.R_OK):
-            return True
-        is_suspect = not is_used and (is_translated(name, size) or name.endswith(".sh"))
-        return is_suspect and may_hold_secret(name, Path(path).read_bytes())
-    return True
+    def _walk(
+        self, path: str, ancestors: tuple[str, ...] = (), *, is_given: bool
+    ) -> Iterator[tuple[str, int]]:
+        if os.path.isfile(path):
+            if is_given or not self._exclusions.is_ignored(path):
+                yield path, os.path.getsize(path)
+        elif os.path.isdir(path) and not is_general_directory(Path(path)):
+            real = os.path.realpath(path)
+            is_cycle = any(is_within(one, real) for one in (os.getcwd(), *ancestors))
+            if not is_cycle and (is_given or not self._exclusions.is_ignored(path + os.sep)):
+                for child in _inputs_in(path):
+                    yield from self._walk(child, (*ancestors, real), is_given=is_given)
 
 
 def _inputs_in(directory: str) -> Iterator[str]:
@@ -106,13 +146,3 @@ def _inputs_in(directory: str) -> Iterator[str]:
                 continue
             if not (entry.is_dir() and is_foreign(entry)):
                 yield entry.path
-
-
-def _walk(path: str, ancestors: tuple[str, ...] = ()) -> Iterator[tuple[str, int]]:
-    if os.path.isfile(path):
-        yield path, os.path.getsize(path)
-    elif os.path.isdir(path) and not is_general_directory(Path(path)):
-        real = os.path.realpath(path)
-        if not any(is_within(one, real) for one in (os.getcwd(), *ancestors)):
-            for child in _inputs_in(path):
-                yield from _walk(child, (*ancestors, real))

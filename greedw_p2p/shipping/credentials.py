@@ -1,7 +1,8 @@
-"""Heuristic detection of files that hold credentials.
+"""Finds the signs of a credential in a file. ``exclusions.py`` decides which of them count.
 
 A false positive withholds a file of a data set, so only small text files are judged by the words in
-their name. ``tokenizer.json`` and ``key.jpg`` are data, and ``add_token.py`` is source.
+their name. ``tokenizer.json`` and ``key.jpg`` are data, and ``add_token.py`` is source. A name
+that data can have too, such as ``keys.txt`` or ``1.key``, is certain only if the file has a key.
 
 A large text file is judged by its content. The search must not slow down a data set, so beyond a
 limit it reads only a file's start and end. Notebooks, logs, source and configuration have the
@@ -16,6 +17,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Flag, auto
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -23,6 +25,7 @@ from typing import Final
 
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.shipping.file_cache import FileCache
+from greedw_p2p.shipping.file_layout import is_translated
 
 _TEXT_BYTES_MAX: Final = 64 * KIB
 _DOCUMENT_SEARCH_BYTES: Final = 64 * MIB
@@ -37,10 +40,10 @@ _SETTING_LINE_BYTES_MAX: Final = 500
 _SETTING_LINES_MAX: Final = 20_000
 """The slow search for assignments skips a notebook's images and the rest of a long log."""
 
-_SOURCE_SUFFIXES: Final = frozenset(
+SOURCE_SUFFIXES: Final = frozenset(
     {".c", ".cc", ".cpp", ".cu", ".h", ".ipynb", ".js", ".py", ".pyi", ".pyx", ".rs", ".sh"}
 )
-_DOCUMENT_SUFFIXES: Final = _SOURCE_SUFFIXES | {
+_DOCUMENT_SUFFIXES: Final = SOURCE_SUFFIXES | {
     ".bak", ".cfg", ".conf", ".err", ".ini", ".log", ".md", ".out", ".properties", ".rst", ".toml",
     ".yaml", ".yml",
 }  # fmt: skip
@@ -58,16 +61,19 @@ _TEXT_SUFFIXES: Final = frozenset(
 _DATA_SUFFIXES: Final = frozenset({"", ".csv", ".json", ".jsonl", ".py", ".sh", ".tsv", ".txt"})
 """Samples and source often assign a value to a word such as ``key``, which is no credential."""
 
-_PATH: Final = re.compile(
-    r"""(^|/)(
-        (secrets|credentials|\.(ssh|aws|azure|gnupg|kube|docker)|gcloud)/.*
-        | [^/]*\.(pem|key|p12|pfx|jks|keystore|kdbx|ppk|ovpn|env|token|secret|tfvars|tfstate)
+_CERTAIN_PATH: Final = re.compile(
+    r"""^(secrets|credentials)/\D*\Z | (^|/)(
+        (\.(ssh|aws|azure|gnupg|kube|docker)|gcloud)/.*
+        | [^/]*\.(pem|p12|pfx|jks|keystore|kdbx|ppk|ovpn|env|secret|tfvars|tfstate)
         | \.env\.[^/]* | id_(rsa|dsa|ecdsa|ed25519)[^/]*
         | [._]?(netrc|pgpass|pypirc|npmrc|htpasswd|git-credentials)
         | kaggle\.json | kubeconfig | rclone\.conf
     )\Z""",
     re.VERBOSE | re.IGNORECASE | re.DOTALL,
 )
+_SECRET_DIRECTORY: Final = re.compile(r"(^|/)(secrets|credentials)/", re.IGNORECASE)
+_KEY_SUFFIXES: Final = (".key", ".token")
+"""Data sets use these too: for a class of documents, key phrases, musical keys and captions."""
 
 _TEXT_STEM: Final = re.compile(
     r"""(^|[\W_])(
@@ -78,13 +84,44 @@ _TEXT_STEM: Final = re.compile(
     re.VERBOSE | re.IGNORECASE,
 )
 
-_CODE_STEM: Final = re.compile(
+_ORDINARY_STEM: Final = re.compile(
     r"(?!.*(api|access|auth|bot|cred|hf|hub|passw|private|secret|wandb)).+[\W_]token|token|keys?",
     re.IGNORECASE,
 )
-"""Those of ``_TEXT_STEM`` that are ordinary names of source files, such as ``next_token``."""
+"""Those of ``_TEXT_STEM`` that are ordinary names of source and data, such as ``next_token``."""
 
-_RANDOM_WORD: Final = re.compile(rb"\b(?=(?:[A-Za-z]*\d){3})(?=\d*[A-Za-z])[A-Za-z\d]{16}")
+_CERTAIN_STEM: Final = re.compile(
+    r"""(secrets|credentials|creds|passwords?|passwd|service.?account)
+    | (api|access|auth|bot|hf|hub|private|secret|wandb).?(keys?|tokens?)""",
+    re.VERBOSE,
+)
+_CERTAIN_STEM_BYTES_MAX: Final = 1 * KIB
+"""A longer ``passwords.csv`` may be a data set."""
+
+_NUMBERED: Final = re.compile(r"(^|/)\d|\d{3}")
+_DATA_NAME: Final = re.compile(
+    r"""(^|[\W_])(
+        (meta)?data(sets?)? | labels? | annotations? | samples? | splits? | corpus | manifests?
+        | vocab(ulary)? | dictionary | tokenizer | index | captions?
+    )($|[\W\d_])""",
+    re.VERBOSE | re.IGNORECASE,
+)
+_CONFIGURATION_NAME: Final = re.compile(
+    r"(^|[\W_])(conf|configs?|configurations?|cfgs?|settings)($|[\W\d_])", re.IGNORECASE
+)
+
+_RANDOM_WORD: Final = re.compile(
+    rb"(?<![A-Za-z\d])(?=(?:[A-Za-z]*\d){3})(?=\d*[A-Za-z])[A-Za-z\d]{16}"
+)
+_KEYS_MAX: Final = 4
+"""More random words in one file are probably hashes or ids."""
+
+_LIST: Final = re.compile(rb"(?:[^\w-]*+[\w-]++){10}")
+"""Ten words without a random one are a list of names."""
+
+_ONE_WORD: Final = re.compile(rb"\s*+(?![\[{])\S*+\s*+")
+_PLACEHOLDER: Final = re.compile(rb"\s*(none|null|true|false|<\w+>)\s*", re.IGNORECASE)
+"""MLflow stores each parameter, such as ``hub_token``, in a file with its name."""
 
 # Separate patterns with literal prefixes are several times as fast as one alternation.
 _SERVICE_TOKENS: Final = (
@@ -94,19 +131,21 @@ _SERVICE_TOKENS: Final = (
     re.compile(rb"sk-(proj|ant)-[\w-]{40}"),
     re.compile(rb"xox[abp]-\d{8}"),
 )
-_TOKENS: Final = (
-    *_SERVICE_TOKENS,
-    re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY"),
-    re.compile(rb"AKIA[A-Z0-9]{16}\b"),
-)
+_KEY_HEADER: Final = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY")
+_LOOSE_AWS_KEY: Final = re.compile(rb"AKIA[A-Z0-9]{16}\b")
+_AWS_KEY: Final = re.compile(rb"AKIA(?<![A-Z0-9+/]AKIA)(?=[A-Z]{0,15}\d)[A-Z0-9]{16}(?![\w+/])")
+"""Proteins and Base64 contain ``AKIA`` too."""
+
+_TOKENS: Final = (*_SERVICE_TOKENS, _KEY_HEADER, _LOOSE_AWS_KEY)
 """Private keys, and the token formats of Hugging Face, GitHub, AWS, OpenAI, Anthropic and Slack."""
 
-_CERTAIN_TOKENS: Final = (
+_SMALL_FILE_TOKENS: Final = (*_SERVICE_TOKENS, _KEY_HEADER, _AWS_KEY)
+_LARGE_FILE_TOKENS: Final = (
     *_SERVICE_TOKENS,
     re.compile(rb"(?s)-----BEGIN [A-Z ]*PRIVATE KEY.{5,40}?[A-Za-z0-9+/]{60}"),
-    re.compile(rb"AKIA(?<![A-Z0-9+/]AKIA)(?=[A-Z]{0,15}\d)[A-Z0-9]{16}(?![\w+/])"),
+    _AWS_KEY,
 )
-"""For large files. A corpus may quote a key's header, and proteins and Base64 contain ``AKIA``."""
+"""A corpus may quote a key's header."""
 
 _SECRET_WORD: Final = re.compile(rb"pass|pwd|secret|key|token")
 _SECRET_SETTING: Final = re.compile(
@@ -121,16 +160,42 @@ _SECRET_SETTING: Final = re.compile(
 _RANDOM_VALUE: Final = re.compile(rb"sk-[\w-]{16}|(?=.*\d.*\d)[\w:+/=.-]{10}")
 """Distinguishes a key from the value of a setting such as ``label_key`` or ``eos_token``."""
 
+_KEY_VALUE: Final = re.compile(
+    rb"^sk-[\w-]{16}|^\d{4,}:[\w-]{8}|^[\da-f]{8}(-[\da-f]{4}){3}-|" + _RANDOM_WORD.pattern
+)
+"""Distinguishes a key from an id such as ``clip_00001``."""
+
+_NAME_START: Final = re.compile(rb"[\w-]*\Z")
+_RECORDS_MIN: Final = 3
+"""A name that has as many values in one file is a field of records, and no setting."""
+
 _VARIABLE_LINE: Final = re.compile(rb"^(?:export )?[A-Z_]+ ?= ?\S+\s*$", re.MULTILINE)
 """A line of a ``.env`` file, which is no sample even in a file with the suffix of data."""
 
 _URL_WITH_PASSWORD: Final = re.compile(rb"://[\w.-]+:[^\s/@${<]+@")
 
 
+class Evidence(Flag):
+    """The signs of a credential in a file."""
+
+    NONE = 0
+    RANDOM_ID = auto()
+    """A field such as ``token`` has a value that may be a key or an id."""
+
+    PASSWORD = auto()
+    """Source or configuration gives a setting such as ``password`` any literal value."""
+
+    RESEMBLANCE = auto()
+    """The file has a credential's name, or something like a token, which data can have too."""
+
+    CERTAIN = auto()
+
+
 def may_hold_secret(name: str, content: bytes) -> bool:
     """Return whether source or configuration assigns a literal value to a password or a key.
 
-    This test has more false positives than ``is_credential``, so it suits only unused files.
+    This test has more false positives than ``is_credential``, so it suits variables and unused
+    source.
     """
     if _has_token(content) or _URL_WITH_PASSWORD.search(content):
         return True
@@ -162,15 +227,41 @@ def _has_token(content: bytes, patterns: tuple[re.Pattern[bytes], ...] = _TOKENS
 
 def is_secret_module(name: str, content: bytes) -> bool:
     """Return whether an imported module holds credentials. A name like ``keys.py`` is no proof."""
-    is_named = _PATH.search(name) or _TEXT_STEM.search(os.path.basename(name).removesuffix(".py"))
-    if is_named:
+    stem = os.path.basename(name).removesuffix(".py")
+    if _is_credential_path(name) or _TEXT_STEM.search(stem):
         return may_hold_secret(name, content)
     return _has_token(content) or _assigns_key(name, content)
 
 
 def has_credential_path(path: str, name: str) -> bool:
     """Return whether the name alone shows a credential. The path need not exist."""
-    return any(map(_PATH.search, _names_of(path, name)))
+    return any(map(_is_credential_path, _names_of(path, name)))
+
+
+def _is_credential_path(name: str) -> bool:
+    is_named = _CERTAIN_PATH.search(name) or _SECRET_DIRECTORY.search(name)
+    return bool(is_named) or name.lower().endswith(_KEY_SUFFIXES)
+
+
+def has_data_name(name: str) -> bool:
+    """Return whether a path has a number like a sample's, or a word such as ``labels``."""
+    directory, _, entry = name.rpartition(os.sep)
+    return _has_data_word(directory) or _has_data_word(entry)
+
+
+@lru_cache(maxsize=1024)
+def _has_data_word(text: str) -> bool:
+    return bool(_NUMBERED.search(text) or _DATA_NAME.search(text))
+
+
+def is_source_or_configuration(name: str) -> bool:
+    """Return whether a path has the suffix of source, or a word such as ``config``."""
+    if name[name.rfind(".") :] in SOURCE_SUFFIXES:
+        return True
+    lower = name.lower()
+    # This runs for each sample with an id, and the expression is the slower test.
+    has_part = "conf" in lower or "cfg" in lower or "settings" in lower
+    return has_part and bool(_CONFIGURATION_NAME.search(name))
 
 
 def _names_of(path: str, name: str) -> tuple[str, ...]:
@@ -178,7 +269,12 @@ def _names_of(path: str, name: str) -> tuple[str, ...]:
 
 
 def is_credential(path: str, name: str, nbytes: int) -> bool:
-    """Return whether a file probably holds a key, a token or a password.
+    """Return whether a used file outside a data set probably is a credential; raises OSError."""
+    return bool(find_evidence(path, name, nbytes) & (Evidence.CERTAIN | Evidence.RESEMBLANCE))
+
+
+def find_evidence(path: str, name: str, nbytes: int) -> Evidence:
+    """Return the signs that a file holds a key, a token or a password.
 
     Args:
         path: the file's absolute path. A symbolic link is also judged by its target.
@@ -189,25 +285,101 @@ def is_credential(path: str, name: str, nbytes: int) -> bool:
         OSError: the file cannot be read.
     """
     names = _names_of(path, name)
-    if any(map(_PATH.search, names)):
-        return True
+    if any(map(_CERTAIN_PATH.search, names)):
+        return Evidence.CERTAIN
     suffix = os.path.splitext(name)[1].lower()
+    has_settings = suffix == ".sh" or is_translated(name, nbytes)
     if nbytes > _TEXT_BYTES_MAX:
-        return suffix not in _BINARY_SUFFIXES and _is_large_credential(
+        if suffix not in _BINARY_SUFFIXES and _is_large_credential(
             path, name, suffix, nbytes, os.stat(path).st_ctime_ns
-        )
-    parts = [os.path.splitext(os.path.basename(one).lower()) for one in names]
-    named = [(stem, ending) for stem, ending in parts if _TEXT_STEM.search(stem)]
-    is_code = all(end in _SOURCE_SUFFIXES and _CODE_STEM.fullmatch(stem) for stem, end in named)
-    if not is_code and any(ending in _TEXT_SUFFIXES for _, ending in named):
-        return True
-    with open(path, "rb", buffering=0) as file:
-        content = file.read(_TEXT_BYTES_MAX)
+        ):
+            return Evidence.CERTAIN
+        found = Evidence.RESEMBLANCE if any(map(_is_credential_path, names)) else Evidence.NONE
+        content = Path(path).read_bytes() if has_settings else b""
+    else:
+        with open(path, "rb", buffering=0) as file:
+            content = file.read(_TEXT_BYTES_MAX)
+        found = _content_evidence(name, suffix, content)
+        for one in names:
+            found |= _name_evidence(one, content)
+    if has_settings and (b"://" in content or _SECRET_WORD.search(content.lower())):
+        found |= _setting_evidence(name, content)
+    return found
+
+
+def _content_evidence(name: str, suffix: str, content: bytes) -> Evidence:
+    """Search a small file for tokens and keys."""
     if suffix not in _TEXT_SUFFIXES and not _is_text(content):
-        return False
-    if named and (not is_code or _assigns_key(name, content) or _RANDOM_WORD.search(content)):
-        return True
-    return _has_token(content) or _has_key_setting(name, suffix, content)
+        return Evidence.NONE
+    if _has_token(content, _SMALL_FILE_TOKENS) or _has_key_setting(name, suffix, content):
+        return Evidence.CERTAIN
+    return Evidence.RESEMBLANCE if _has_token(content, (_LOOSE_AWS_KEY,)) else Evidence.NONE
+
+
+def _name_evidence(name: str, content: bytes) -> Evidence:
+    """Judge a small file whose name may be that of a credential."""
+    stem, suffix = os.path.splitext(os.path.basename(name).lower())
+    is_numbered = bool(_NUMBERED.search(name))
+    is_secret_place = bool(_SECRET_DIRECTORY.search(name))
+    if not (is_secret_place or suffix in _KEY_SUFFIXES or _TEXT_STEM.search(stem)):
+        return Evidence.NONE
+    if suffix not in _TEXT_SUFFIXES and not _is_text(content):
+        if suffix in _KEY_SUFFIXES and not is_numbered:
+            return Evidence.CERTAIN
+        return Evidence.RESEMBLANCE if _is_credential_path(name) else Evidence.NONE
+    keys = len(_RANDOM_WORD.findall(content))
+    is_ordinary = _ORDINARY_STEM.fullmatch(stem) or not _TEXT_STEM.search(stem)
+    if is_ordinary and not is_secret_place:
+        if (keys == 1 and not is_numbered) or _assigns_key(name, content):
+            return Evidence.CERTAIN
+        is_like_key = keys or not (suffix in SOURCE_SUFFIXES or _LIST.match(content))
+        return Evidence.RESEMBLANCE if is_like_key else Evidence.NONE
+    is_word = _ONE_WORD.fullmatch(content)
+    is_short = len(content) <= _CERTAIN_STEM_BYTES_MAX
+    is_certain = (
+        0 < keys <= _KEYS_MAX
+        or (is_short and _CERTAIN_STEM.fullmatch(stem))
+        or (not is_numbered and (is_word or (is_short and may_hold_secret(name, content))))
+    )
+    is_unset = _PLACEHOLDER.fullmatch(content)
+    return Evidence.CERTAIN if is_certain and not is_unset else Evidence.RESEMBLANCE
+
+
+def _setting_evidence(name: str, content: bytes) -> Evidence:
+    """Judge the assignments in source, or in a file with the suffix of configuration."""
+    if name.endswith((".py", ".sh")):
+        if name.endswith(".py") and is_secret_module(name, content):
+            return Evidence.CERTAIN
+        return Evidence.PASSWORD if may_hold_secret(name, content) else Evidence.NONE
+    is_json = name.endswith(".json")
+    is_configuration = is_source_or_configuration(name)
+    is_sample = not is_configuration and has_data_name(os.path.basename(name))
+    password = Evidence.RANDOM_ID if is_sample else Evidence.PASSWORD
+    found = password if _URL_WITH_PASSWORD.search(content) else Evidence.NONE
+    # An unquoted value in JSON is a number, as in a vocabulary.
+    literals = (one for one in _literal_settings(name, content) if one["quote"] or not is_json)
+    settings = [(_setting_name(one), one) for one in literals if not one["argument"]]
+    counts = Counter(key for key, _ in settings)
+    for key, setting in settings:
+        is_field = counts[key] >= _RECORDS_MIN and not is_configuration
+        is_key = _KEY_VALUE.search(setting["value"])
+        if setting["certain"] in {None, b"token"} and not key.endswith((b"_pass", b"_pwd")):
+            if is_key and not is_field:
+                found |= Evidence.RANDOM_ID
+        elif is_json and is_field:
+            found |= Evidence.RANDOM_ID
+        elif is_key and not is_sample:
+            return Evidence.CERTAIN
+        elif setting["certain"] or _RANDOM_VALUE.match(setting["value"]):
+            found |= password
+    return found
+
+
+def _setting_name(setting: re.Match[bytes]) -> bytes:
+    """Return the whole name of a setting, of which ``_SECRET_SETTING`` matches only the end."""
+    start = _NAME_START.search(setting.string, max(setting.start() - 32, 0), setting.start())
+    end = re.split(rb"[^\w-]", setting[0], maxsplit=1)[0]
+    return start[0] + end if start else end
 
 
 @lru_cache(maxsize=256)
@@ -217,26 +389,27 @@ def _is_large_credential(path: str, name: str, suffix: str, nbytes: int, _change
         content = _read_text_ends(path, nbytes, _DOCUMENT_SEARCH_BYTES)
         lines = (one for one in io.BytesIO(content) if len(one) <= _SETTING_LINE_BYTES_MAX)
         settings = b"".join(islice(lines, _SETTING_LINES_MAX))
-        return _has_token(content, _CERTAIN_TOKENS) or _has_key_setting(name, suffix, settings)
+        return _has_token(content, _LARGE_FILE_TOKENS) or _has_key_setting(name, suffix, settings)
     least = _SAMPLE_SEARCH_BYTES if re.search(r"\d", name) else _DATA_SEARCH_BYTES
     limit = min(
         max(_SUFFIX_SEARCH_BYTES // _similar_files(path, name), least), _DOCUMENT_SEARCH_BYTES
     )
-    return _has_token(_read_text_ends(path, nbytes, limit), _CERTAIN_TOKENS)
+    return _has_token(_read_text_ends(path, nbytes, limit), _LARGE_FILE_TOKENS)
 
 
 def _similar_files(path: str, name: str) -> int:
     """Estimate the project's files with this suffix, as if neighboring directories were alike."""
     count = 1
     kind = os.path.splitext(path)[1]
-    for directory in Path(path).parents[: name.count(os.sep) + 1]:
-        count *= max(_entry_counts(directory)[kind], 1)
+    for _ in range(name.lstrip(os.sep).count(os.sep) + 1):
+        path = os.path.dirname(path)
+        count *= max(entry_counts(path)[kind], 1)
         kind = os.sep
     return count
 
 
 @lru_cache(maxsize=1024)
-def _entry_counts(directory: Path) -> Counter[str]:
+def entry_counts(directory: str) -> Counter[str]:
     """Count files by suffix, and directories as a slash. A run must not record the listing."""
     with suppress(OSError), posix.scandir(directory) as entries:
         return Counter(os.sep if one.is_dir() else os.path.splitext(one.name)[1] for one in entries)
@@ -267,25 +440,24 @@ def _has_key_setting(name: str, suffix: str, content: bytes) -> bool:
 
 
 class CredentialCheck:
-    """``is_credential`` without reading the files that have passed it in an earlier run."""
+    """``find_evidence`` without reading the files that an earlier run has read."""
 
     def __init__(self, project: str) -> None:
         # Another release may have other rules.
         rules = hashlib.sha256(Path(__file__).read_bytes()).hexdigest()
-        self._passed: Final = FileCache(f"credentials {rules}", project)
+        self._results: Final = FileCache(f"credentials {rules}", project)
 
-    def is_credential(self, path: str, name: str, status: os.stat_result) -> bool:
-        """Return whether a file probably holds a credential; raises OSError."""
-        if self._passed.get(name, status) is not None:
-            return False
-        if is_credential(path, name, status.st_size):
-            return True
-        self._passed.put(name, status, b"")
-        return False
+    def find_evidence(self, path: str, name: str, status: os.stat_result) -> Evidence:
+        """Return the signs of a credential in a file; raises OSError."""
+        if (stored := self._results.get(name, status)) is not None:
+            return Evidence(stored[0]) if stored else Evidence.NONE
+        found = find_evidence(path, name, status.st_size)
+        self._results.put(name, status, bytes([found.value]) if found else b"")
+        return found
 
     def close(self) -> None:
         """Save the new results."""
-        self._passed.close()
+        self._results.close()
 
 
 def _is_text(content: bytes) -> bool:

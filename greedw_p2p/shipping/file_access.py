@@ -66,6 +66,9 @@ class FileAccesses:
     probed: frozenset[str] = frozenset()
     """Paths that were tested or opened, and were directories or missing."""
 
+    named: frozenset[str] = frozenset()
+    """Those of ``listed`` and ``tested`` that are there only because an argument names them."""
+
     def is_changed_by_run(self, status: os.stat_result) -> bool:
         """Return whether a file has changed since the run started, also through native code."""
         return self.started_ns is not None and _has_changed_since(status, self.started_ns)

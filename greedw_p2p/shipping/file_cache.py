@@ -94,7 +94,8 @@ class FileCache:
 
 def _key_of(name: str, status: os.stat_result) -> bytes:
     version = status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
-    return xxhash.xxh3_128_digest(b"%d %d %d %d %d " % version + os.fsencode(name))
+    encoded = name.encode(errors="surrogateescape")  # faster than os.fsencode
+    return xxhash.xxh3_128_digest(b"%d %d %d %d %d " % version + encoded)
 
 
 def _path_of(kind: str, project: str) -> Path | None:

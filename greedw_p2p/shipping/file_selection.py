@@ -10,8 +10,9 @@ Rules:
    with the same suffixes as the files that were read are sent.
 5. The run's outputs are not sent. Listing or naming a directory that the run wrote to does not send
    the directory, which probably holds the outputs of earlier runs.
-6. Hidden files, credentials and Python environments are sent only if ``--with`` names them. An
-   empty hidden file that the run used is a marker, and is sent.
+6. ``exclusions.py`` withholds hidden files, credentials, environments and ignored paths. An ignored
+   file counts as used if the run read or tested it, or if it is like the files that the run read in
+   a listed or sampled directory.
 7. A path that the program spells out as an absolute path is not sent, because the program would
    not read the copy. This does not apply within a script's project (``script_files.py``).
 """
@@ -30,28 +31,38 @@ from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.shipping.bundle import DEPTH_MAX, NAME_BYTES_MAX, Bundle, is_valid_name
 from greedw_p2p.shipping.credentials import CredentialCheck
+from greedw_p2p.shipping.exclusions import (
+    GENERATED_SUFFIXES,
+    Omission,
+    PathExclusions,
+    is_environment,
+    is_hidden,
+    is_hidden_or_generated,
+    reduced_data_warning,
+    used_ignored_note,
+    with_options,
+)
 from greedw_p2p.shipping.file_access import FileAccesses
-from greedw_p2p.shipping.file_layout import LAYOUT_FILE
+from greedw_p2p.shipping.file_layout import LAYOUT_FILE, is_below, is_within
+from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.shipping.launch import LAUNCH_FILE
 from greedw_p2p.shipping.manifest import DATA_FILES_MAX, MANIFEST_FILE
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
+from greedw_p2p.shipping.project_files import rule_directories
 
 _SAMPLE_FILES_MIN: Final = 3
 """Number of sampled files that indicates a file per sample or shard, and not one per split."""
 
-_ENVIRONMENT_MARKERS: Final = ("pyvenv.cfg", "conda-meta", "node.key")
-"""Entries of a virtual environment, a conda environment and a node's state directory."""
-
-_GENERATED_SUFFIXES: Final = ("__pycache__", ".egg-info", ".dist-info")
 RESERVED_NAMES: Final = (LAUNCH_FILE, LAYOUT_FILE, MANIFEST_FILE, PACKAGE_LIST_FILE, SCRIPT_FILE)
 
 PRIVATE_NOTE: Final = (
     "hidden files and possible credentials are not sent: {names}. To send one to all machines: "
-    "--with {first}"
+    "{first}"
 )
+_IGNORED: Final = f"not sent, because {IGNORE_FILE} lists them: {{names}}. To send one: {{first}}"
 _OUTPUT: Final = (
     "the program writes to {names}, so only the files that it opened there are sent. To send all: "
-    "--with {first}"
+    "{first}"
 )
 _ABSOLUTE: Final = (
     "files that the program reads by an absolute path are not sent, so each machine needs {names}. "
@@ -74,6 +85,9 @@ class FileSelection:
     modified: frozenset[str] = frozenset()
     """The selected files that the run has written to."""
 
+    warnings: tuple[str, ...] = ()
+    """Warnings on data sets that lack files."""
+
 
 def select_files(
     source: Bundle,
@@ -82,6 +96,8 @@ def select_files(
     arguments: Sequence[str],
     accesses: FileAccesses,
     own: Iterable[str] = (),
+    *,
+    working: Path | None = None,
 ) -> FileSelection:
     """Select the files of a program's directory that its members need.
 
@@ -92,6 +108,7 @@ def select_files(
         arguments: the program's arguments and the values of its variables.
         accesses: the paths that a run of the program used.
         own: subdirectories that also count as the program's own, such as its working directory.
+        working: the directory of the user's shell, if it is not that of this process.
 
     Raises:
         ProgramError: a path of ``extra`` cannot be sent, or there are too many files.
@@ -99,12 +116,15 @@ def select_files(
     words = [word for text in arguments for word in (text, *re.split("[=,]", text))]
     has_absolute = any(map(os.path.isabs, accesses.read | accesses.listed | accesses.tested))
     spelled = _absolute_paths(source, directory, words) if has_absolute else []
+    own = tuple(own)
+    projects = rule_directories(directory, *(directory / name for name in own))
     with closing(CredentialCheck(str(directory))) as credentials:
-        selector = _Selector(str(directory), accesses, spelled, own, credentials)
+        exclusions = PathExclusions(projects, credentials)
+        selector = _Selector(str(directory), accesses, spelled, own, exclusions)
         for given in extra:
             selector.add_given(given)
         selector.add_used(words)
-    return selector.result(source)
+    return selector.result(source, working or Path.cwd())
 
 
 def check_given(given: Path, directory: str) -> str:
@@ -153,9 +173,9 @@ class _Selector:
         accesses: FileAccesses,
         absolute_paths: Sequence[str],
         own: Iterable[str],
-        credentials: CredentialCheck,
+        exclusions: PathExclusions,
     ) -> None:
-        self._credentials = credentials
+        self._exclusions = exclusions
         self._own = {os.curdir, *own}
         self._root, self._accesses = os.path.join(root, ""), accesses
         self._absolute_paths = tuple(absolute_paths)
@@ -165,19 +185,39 @@ class _Selector:
         self._walked: set[str] = set()
         self._withheld: dict[str, set[str]] = {}
         self._environments: dict[str, bool] = {}
+        self._lacking: dict[Omission, set[str]] = {}
+        """The withheld files of data sets."""
+
+        self._given: set[str] = set()
+        self._used_ignored: set[str] = set()
+        self._used: set[str] = set()
+        """The files that the run has read or tested, and the directories in which it finds some."""
+
+        self._read_suffixes: dict[str, set[str]] = {}
+        """The suffixes of the files that the run has read below each directory."""
+
         self._written = {self._relative(path) for path in accesses.written}
 
     def add_given(self, given: Path) -> None:
         """Add a path of ``--with``."""
         name = check_given(given, os.path.dirname(self._root))
+        self._given.add(name)
+        self._exclusions.add_data(os.path.normpath(self._root + name), is_given=True)
         self._add(name, is_given=True, may_be_secret=True)
 
     def add_used(self, words: Iterable[str]) -> None:
         """Add the paths that the run used, and those among the words of its arguments."""
         accesses = self._accesses
-        named = (w for w in words if not os.path.isabs(w) and os.path.exists(self._root + w))
+        existing = (w for w in words if not os.path.isabs(w) and os.path.exists(self._root + w))
+        named = self._names(existing)
         read, sampled = self._names(accesses.read), self._names(accesses.sampled)
         listed = self._names(accesses.listed)
+        sample_groups = self._sample_groups(sampled)
+        self._record_uses(read, sampled, listed)
+        folders = (os.path.commonpath(names) for names in sample_groups.values())
+        for name in {*named, *self._names(accesses.named), *folders} - self._own:
+            if os.path.isdir(self._root + name):
+                self._exclusions.add_data(os.path.normpath(self._root + name))
         for name in sorted(read):
             if self._is_eligible(name, is_noted=True):
                 self._add(name, is_input=True)
@@ -185,14 +225,18 @@ class _Selector:
             if self._is_eligible(name, is_noted=False):
                 self._add(name)
         outputs = {parent for name in self._written for parent in (name, *parents_of(name))}
-        for name in sorted((listed | self._names(named)) - self._own):
+        for name in sorted((listed | named) - self._own):
             if not self._is_eligible(name, is_noted=True):
                 continue
             if name in outputs and os.path.isdir(self._root + name):
                 self._withhold(_OUTPUT, name)
             else:
                 self._add(name)
-        self._add_samples(sampled)
+        for top, names in sample_groups.items():
+            if top in self._own:
+                self._add_siblings(top, names)
+            else:
+                self._add(os.path.commonpath(names))
         for directory in sorted(listed & self._own):
             self._add_siblings(directory, read)
         for name in {*listed, *map(os.path.dirname, self._written)} - {"", os.curdir}:
@@ -200,20 +244,63 @@ class _Selector:
             if not is_made_by_run and self._is_eligible(name, is_noted=False):
                 self._directories.add(name)
 
-    def result(self, source: Bundle) -> FileSelection:
+    def result(self, source: Bundle, working: Path) -> FileSelection:
         """Return the selection without the files of ``source``."""
         sizes = {name: size for name, size in self._sizes.items() if name not in source.files}
         parents = {name.rpartition(os.sep)[0] for name in (*sizes, *source.files)}
         parents.update(parent for name in tuple(parents) for parent in parents_of(name))
         directories = tuple(sorted(filter(is_valid_name, self._directories - parents)))
+
+        def typed(name: str) -> str:
+            path = self._root + name
+            is_near = working.is_relative_to(self._root) or is_within(path, str(working))
+            return os.path.relpath(path, working) if is_near else path
+
+        def unsent(names: set[str]) -> list[str]:
+            return sorted(names - self._sizes.keys() - source.files.keys() - self._walked)
+
         notes: list[str] = []
         for text, withheld in self._withheld.items():
-            names = sorted(withheld - self._sizes.keys() - source.files.keys() - self._walked)
+            names = unsent(withheld)
             if text == _OUTPUT:
                 names = list(filter(self._has_unsent_input, names))
             if names:
-                notes.append(text.format(names=format_names(names), first=names[0]))
-        return FileSelection(sizes, directories, tuple(notes), frozenset(self._modified))
+                first = with_options([typed(names[0])])
+                notes.append(text.format(names=format_names(names), first=first))
+        modules = (name for name in source.files if not is_below(name, self._given))
+        self._used_ignored.update(n for n in modules if self._exclusions.is_ignored(self._root + n))
+        if self._used_ignored:
+            notes.append(used_ignored_note(sorted(self._used_ignored)))
+        warnings = tuple(
+            reduced_data_warning(list(map(typed, names)), reason)
+            for reason, lacking in self._lacking.items()
+            if (names := unsent(lacking))
+        )
+        return FileSelection(sizes, directories, tuple(notes), frozenset(self._modified), warnings)
+
+    def _record_uses(self, read: set[str], sampled: set[str], listed: set[str]) -> None:
+        """Record the evidence for ``_is_used``."""
+        seen = (listed | self._names(self._accesses.tested)) - self._names(self._accesses.named)
+        self._used = {*read, *sampled, *seen, *map(os.path.dirname, sampled)}
+        kinds = {(name.rpartition(os.sep)[0], _suffix(name)) for name in read | sampled}
+        for directory, suffix in kinds:
+            for parent in (*parents_of(directory), directory):
+                self._read_suffixes.setdefault(parent, set()).add(suffix)
+
+    def _is_used(self, name: str, top: str, *, is_directory: bool) -> bool:
+        """Return whether the run uses an ignored path, which the walk of ``top`` has found."""
+        if name in self._used:
+            return True
+        # The run may use all of a directory that is ignored as a whole, as one folder per sample.
+        is_whole = (top in self._used or top in self._read_suffixes) and (
+            top != name and self._exclusions.is_ignored(self._root + top + os.sep)
+        )
+        if is_directory:
+            return is_whole or name in self._read_suffixes
+        suffixes = self._read_suffixes.get(top if top != name else os.path.dirname(name))
+        is_similar = suffixes is None or _suffix(name) in suffixes
+        parent = os.path.dirname(name) or os.curdir
+        return is_similar and (is_whole or parent in self._used)
 
     def _relative(self, path: str) -> str:
         path = os.path.normpath(path)
@@ -241,26 +328,25 @@ class _Selector:
                 continue
             if parent not in self._environments and parent != name:
                 self._environments[parent] = is_environment(self._root + parent)
-            if self._environments.get(parent) or parent.endswith(_GENERATED_SUFFIXES):
+            if self._environments.get(parent) or parent.endswith(GENERATED_SUFFIXES):
                 return False
-            if os.path.basename(parent).startswith(".") and not _is_empty_file(self._root + parent):
-                if is_noted and not is_environment(self._root + parent):
+            path = self._root + parent
+            is_dotted = os.path.basename(parent).startswith(".")
+            if is_dotted and is_hidden(path, is_empty=_is_empty_file(path)):
+                if is_noted and not is_environment(path):
                     self._withhold(PRIVATE_NOTE, parent)
                 return False
         return True
 
-    def _add_samples(self, sampled: set[str]) -> None:
+    def _sample_groups(self, sampled: set[str]) -> dict[str, list[str]]:
+        """Return the sampled files below each directory that has one file per sample or shard."""
         groups: dict[str, list[str]] = {}
         for name in sorted(sampled):
             if self._is_eligible(name, is_noted=False):
                 parents = os.curdir, *parents_of(name)
                 top = next((one for one in parents if one not in self._own), parents[-1])
                 groups.setdefault(top, []).append(name)
-        for top, names in groups.items():
-            if len(names) >= _SAMPLE_FILES_MIN and top in self._own:
-                self._add_siblings(top, names)
-            elif len(names) >= _SAMPLE_FILES_MIN:
-                self._add(os.path.commonpath(names))
+        return {top: names for top, names in groups.items() if len(names) >= _SAMPLE_FILES_MIN}
 
     def _add_siblings(self, directory: str, names: Iterable[str]) -> None:
         """Add a directory's files that have the suffix of one of its files in ``names``."""
@@ -277,6 +363,7 @@ class _Selector:
         name: str,
         ancestors: tuple[str, ...] = (),
         *,
+        top: str = "",
         is_given: bool = False,
         is_input: bool = False,
         may_be_secret: bool = False,
@@ -286,6 +373,7 @@ class _Selector:
         Args:
             name: the relative path.
             ancestors: the resolved directories that are being walked.
+            top: the directory at which that walk has started.
             is_given: whether ``--with`` covers the path, so that a failure is an error.
             is_input: whether the run read the file before any change.
             may_be_secret: whether the user named this very path.
@@ -296,35 +384,53 @@ class _Selector:
         try:
             status = os.stat(path)
             is_output = name in self._written or self._accesses.is_changed_by_run(status)
-            if stat.S_ISDIR(status.st_mode):
-                if may_be_secret or not is_environment(path):
-                    self._add_directory(name, ancestors, is_given=is_given)
-            elif not stat.S_ISREG(status.st_mode):
+            is_directory = stat.S_ISDIR(status.st_mode)
+            if not (is_directory or stat.S_ISREG(status.st_mode)):
                 problem = f"{name} is not a regular file"
                 self._reject(name, problem, "move it out of the directory", is_given=is_given)
-            elif is_output and not (is_given or is_input):
-                pass
-            elif not may_be_secret and self._credentials.is_credential(path, name, status):
-                self._withhold(PRIVATE_NOTE, name)
-            else:
+                return
+            if is_directory and not may_be_secret and is_environment(path):
+                return
+            if is_output and not (is_directory or is_given or is_input):
+                return
+            spelled = os.path.join(path, "") if is_directory else path
+            is_ignored = not is_given and self._exclusions.is_ignored(spelled)
+            if is_ignored and not self._is_used(name, top or name, is_directory=is_directory):
+                self._withhold(_IGNORED, name)
+                if is_directory and top:  # the listing of its parent stays the same
+                    self._directories.add(name)
+            elif is_directory:
+                self._add_directory(name, ancestors, top or name, is_given=is_given)
+            elif may_be_secret or not self._exclusions.is_credential(
+                path, name, status, is_used=True
+            ):
                 self._add_file(name, status.st_size)
                 if is_output:
                     self._modified.add(name)
+                if is_ignored:
+                    self._used_ignored.add(name)
+            else:
+                self._withhold(PRIVATE_NOTE, name)
+                self._record_omission(name, Omission.CREDENTIAL)
         except OSError as error:
             if is_given or os.path.lexists(path):
                 problem = f"{name} cannot be read: {error.strerror}"
                 self._reject(name, problem, "", is_given=is_given)
 
-    def _add_directory(self, name: str, ancestors: tuple[str, ...], *, is_given: bool) -> None:
+    def _add_directory(
+        self, name: str, ancestors: tuple[str, ...], top: str, *, is_given: bool
+    ) -> None:
         real = os.path.realpath(self._root + name)
         if real in ancestors or (not is_given and self._root.startswith(os.path.join(real, ""))):
             problem = f"{name} is a link to a directory that contains it"
             self._reject(name, problem, "remove the link", is_given=is_given)
             return
         for entry in sorted(os.listdir(real)):
+            child = entry if name == os.curdir else f"{name}{os.sep}{entry}"
             if not is_hidden_or_generated(entry):
-                child = entry if name == os.curdir else f"{name}{os.sep}{entry}"
-                self._add(child, (*ancestors, real), is_given=is_given)
+                self._add(child, (*ancestors, real), top=top, is_given=is_given)
+            elif entry.startswith("."):
+                self._record_omission(child, Omission.HIDDEN)
         self._walked.add(name)
         if name not in self._written:
             self._directories.add(name)
@@ -350,6 +456,11 @@ class _Selector:
         if is_given:
             raise ProgramError(problem, hint=hint)
         self._withhold(_UNUSABLE, name)
+        self._record_omission(name, Omission.UNUSABLE)
+
+    def _record_omission(self, name: str, reason: Omission) -> None:
+        if self._exclusions.reduces_data(self._root + name, name, reason):
+            self._lacking.setdefault(reason, set()).add(name)
 
     def _withhold(self, note: str, name: str) -> None:
         self._withheld.setdefault(note, set()).add(name)
@@ -396,19 +507,13 @@ def parents_of(name: str) -> list[str]:
     return [os.sep.join(parts[:count]) for count in range(1, len(parts))]
 
 
+def _suffix(name: str) -> str:
+    return os.path.splitext(name)[1].lower()
+
+
 def _is_empty_file(path: str) -> bool:
     return os.path.isfile(path) and not os.path.getsize(path)
 
 
 def _is_outside(name: str) -> bool:
     return name.partition(os.sep)[0] == os.pardir
-
-
-def is_hidden_or_generated(entry: str) -> bool:
-    """Return whether a directory entry is hidden, or is a by-product of Python."""
-    return entry.startswith(".") or entry.endswith(_GENERATED_SUFFIXES)
-
-
-def is_environment(path: str) -> bool:
-    """Return whether a directory is a Python environment or a node's state directory."""
-    return any(os.path.lexists(os.path.join(path, marker)) for marker in _ENVIRONMENT_MARKERS)

@@ -2,7 +2,7 @@
 
 These files are sent even if the script has not used them before its first step. They exclude hidden
 files, credentials, Python environments, other repositories, the outputs of training runs, and the
-paths that ``.gitignore`` files name.
+paths that ``.gitignore`` and ``.greedwignore`` files name.
 """
 
 import os
@@ -16,12 +16,16 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from pathspec import GitIgnoreSpec
-
 from greedw_p2p.limits import MIB
+from greedw_p2p.shipping.exclusions import (
+    ROOT_MARKERS,
+    PathExclusions,
+    is_environment,
+    is_hidden_or_generated,
+)
 from greedw_p2p.shipping.file_access import GREEDW_MODULES, REPOSITORIES, FileAccesses
 from greedw_p2p.shipping.file_layout import CONFIGURATION_BYTES_MAX, CONFIGURATION_SUFFIXES
-from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated
+from greedw_p2p.shipping.ignore_rules import Rules, is_matched, read_git_rules
 
 PROJECT_FILES_MAX: Final = 2000
 PROJECT_BYTES_MAX: Final = 16 * MIB
@@ -30,7 +34,6 @@ PROJECT_BYTES_MAX: Final = 16 * MIB
 CONFIGURATIONS_MAX: Final = 200
 """More configuration files than this in one directory are data."""
 
-_ROOT_MARKERS: Final = (".project-root", ".here", "pyproject.toml", "setup.py", "setup.cfg")
 _OTHER_SOURCE: Final = (
     ".c", ".cc", ".cpp", ".cu", ".cuh", ".h", ".hpp", ".j2", ".jinja", ".pxd", ".pyi", ".pyx",
 )  # fmt: skip
@@ -44,9 +47,6 @@ _OUTPUT: Final = re.compile(
 _DIRECTORY_ENTRIES_MAX: Final = 5_000
 _ENTRIES_MAX: Final = 200_000
 """Bounds of the search, which must not read through a large data set."""
-
-_Rules = tuple[tuple[str, GitIgnoreSpec], ...]
-"""The ignore files that apply to a directory, innermost first, each with its own directory."""
 
 
 def is_general_directory(directory: Path) -> bool:
@@ -64,9 +64,15 @@ def marked_project(directory: Path) -> Path | None:
     for parent in (directory, *directory.parents):
         if is_general_directory(parent):
             break
-        if _has_any(parent, (*REPOSITORIES, *_ROOT_MARKERS)):
+        if _has_any(parent, (*REPOSITORIES, *ROOT_MARKERS)):
             return parent
     return None
+
+
+def rule_directories(*directories: str | Path) -> list[str]:
+    """Return some directories with their projects, whose ``.greedwignore`` files apply."""
+    projects = filter(None, (marked_project(Path(one)) for one in directories))
+    return [str(one) for one in dict.fromkeys((*map(Path, directories), *projects))]
 
 
 def outputs_in(directory: Path) -> list[str]:
@@ -77,12 +83,12 @@ def outputs_in(directory: Path) -> list[str]:
 @dataclass(frozen=True, slots=True)
 class _Directory:
     path: str
-    rules: _Rules
+    rules: Rules
     holds_outputs: bool = False
 
 
 def project_files(
-    project: Path, accesses: FileAccesses, own: Collection[str]
+    project: Path, accesses: FileAccesses, own: Collection[str], exclusions: PathExclusions
 ) -> Iterator[tuple[str, int]]:
     """Yield the path and size of a project's source and configuration files, outermost first.
 
@@ -90,7 +96,12 @@ def project_files(
         project: the directory to search.
         accesses: the absolute paths that the script has used.
         own: directories that hold source, even if they also hold outputs.
+        exclusions: the rules of the run.
     """
+
+    def is_ignored(path: str, rules: Rules) -> bool:
+        return is_matched(path, rules) or exclusions.is_ignored(path)
+
     outputs = {*accesses.written, *map(os.path.dirname, accesses.written)}
     pending, seen = deque([_Directory(str(project), _outer_rules(project))]), 0
     while pending and seen < _ENTRIES_MAX:
@@ -108,13 +119,13 @@ def project_files(
         if holds_outputs or len(others) > CONFIGURATIONS_MAX:
             others.clear()
         for name, entry in entries.items():
-            if is_hidden_or_generated(name) and name not in _ROOT_MARKERS:
+            if is_hidden_or_generated(name) and name not in ROOT_MARKERS:
                 continue
             with suppress(OSError):
                 if entry.is_dir(follow_symlinks=False):
                     if not is_foreign(entry) and not is_ignored(entry.path + os.sep, rules):
                         pending.append(_Directory(entry.path, rules, holds_outputs))
-                elif name.endswith(".py") or name in others or name in _ROOT_MARKERS:
+                elif name.endswith(".py") or name in others or name in ROOT_MARKERS:
                     status = entry.stat()
                     is_data = status.st_size > CONFIGURATION_BYTES_MAX and name in others
                     is_input = entry.is_file() and not accesses.is_changed_by_run(status)
@@ -142,41 +153,17 @@ def _has_any(directory: Path, names: Iterable[str]) -> bool:
     return any(os.path.lexists(directory / name) for name in names)
 
 
-def _outer_rules(project: Path) -> _Rules:
+def _outer_rules(project: Path) -> Rules:
     """Return the user's global rules, and those of the repository that contains a project."""
     chain = [one for one in (project, *project.parents) if not is_general_directory(one)]
     depth = next((n for n, one in enumerate(chain) if _has_any(one, REPOSITORIES)), 0)
     settings = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    rules = read_rules(str(project), os.path.join(settings, "git", "ignore"))
+    rules = read_git_rules(str(project), os.path.join(settings, "git", "ignore"))
     for parent in reversed(chain[1 : depth + 1]):
         rules = _with_ignore_files(str(parent), rules)
     return rules
 
 
-def _with_ignore_files(directory: str, outer: _Rules) -> _Rules:
-    own = read_rules(directory, ".gitignore") + read_rules(directory, ".git/info/exclude")
+def _with_ignore_files(directory: str, outer: Rules) -> Rules:
+    own = read_git_rules(directory, ".gitignore") + read_git_rules(directory, ".git/info/exclude")
     return own + outer
-
-
-def read_rules(directory: str, file: str) -> _Rules:
-    """Read a file with the syntax of ``.gitignore``, if it exists."""
-    try:
-        text = Path(directory, file).read_text("utf-8-sig", "surrogateescape")
-    except OSError:
-        return ()
-    lines = filter(_is_valid_rule, text.splitlines())
-    return ((os.path.join(directory, ""), GitIgnoreSpec.from_lines(lines)),)
-
-
-def _is_valid_rule(line: str) -> bool:
-    try:
-        GitIgnoreSpec.from_lines([line])
-    except (ValueError, re.error):  # git skips such a line too
-        return False
-    return True
-
-
-def is_ignored(path: str, rules: _Rules) -> bool:
-    """Return whether rules exclude an absolute path. That of a directory ends with a slash."""
-    verdicts = (spec.check_file(path.removeprefix(prefix)).include for prefix, spec in rules)
-    return next((verdict for verdict in verdicts if verdict is not None), False)

@@ -12,7 +12,6 @@ is nearby or the script reads a path such as ``../data``. Other projects are cop
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -24,8 +23,9 @@ from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX, ABSOLUTE_FILES_MAX, AbsolutePaths
 from greedw_p2p.shipping.bundle import Bundle, collect, is_valid_name, read_file
 from greedw_p2p.shipping.command_data import argument_parts
-from greedw_p2p.shipping.credentials import is_credential, is_secret_module, may_hold_secret
+from greedw_p2p.shipping.credentials import is_secret_module
 from greedw_p2p.shipping.distributions import Inventory
+from greedw_p2p.shipping.exclusions import PathExclusions, with_options
 from greedw_p2p.shipping.file_access import REPOSITORIES, FileAccesses, is_library_path
 from greedw_p2p.shipping.file_layout import (
     CONFIGURATION_BYTES_MAX,
@@ -55,6 +55,7 @@ from greedw_p2p.shipping.project_files import (
     marked_project,
     outputs_in,
     project_files,
+    rule_directories,
 )
 
 _LEVELS_UP_MAX: Final = 2
@@ -158,6 +159,8 @@ class _ScriptSelector:
         self._withheld: set[str] = set()
         self._modified: set[str] = set()
         self._notes: list[str] = []
+        self._warnings: list[str] = []
+        self._exclusions = PathExclusions(rule_directories(*self._main, *self._projects))
 
     def select(self) -> ScriptSelection:
         imported = self._imported_source()
@@ -170,7 +173,8 @@ class _ScriptSelector:
         sizes = {name: size for name, size in sizes.items() if name not in files}
         if private := sorted(self._withheld - sizes.keys() - files.keys()):
             shown = [os.path.relpath(self._layout.path_of(n), self._use.working) for n in private]
-            self._notes.append(PRIVATE_NOTE.format(names=format_names(shown), first=shown[0]))
+            first = with_options(shown[:1])
+            self._notes.append(PRIVATE_NOTE.format(names=format_names(shown), first=first))
         sent = *files, *sizes, *directories
         listed = (os.path.join(os.sep, path) for path in self._accesses.listed)
         layout = self._with_editable_modules().with_orders(sent, listed)
@@ -186,7 +190,11 @@ class _ScriptSelector:
             Bundle(imported.main, files | metadata_files(self._inventory, distributions)),
             imported,
             FileSelection(
-                sizes, tuple(sorted(directories)), tuple(self._notes), frozenset(self._modified)
+                sizes,
+                tuple(sorted(directories)),
+                tuple(self._notes),
+                frozenset(self._modified),
+                tuple(self._warnings),
             ),
             layout,
             frozenset(module.name for module in self._modules).union(
@@ -257,6 +265,7 @@ class _ScriptSelector:
             listed=found.listed | directories,
             written=found.written | outputs,
             tested=found.tested | files,
+            named=frozenset((directories - found.listed) | (files - found.tested)),
         )
         return _mapped(found, lambda path: replace_prefix(path, self._aliases) or path)
 
@@ -339,6 +348,7 @@ class _ScriptSelector:
                 raise
         if large:
             self._notes.clear()
+            self._warnings.clear()
             everything, (sizes, directories) = sizes, self._select_data(imported, large)
             if not everything or sizes != everything:
                 absolute.shared, paths = large, sorted(map(self._layout.path_of, large))
@@ -364,13 +374,15 @@ class _ScriptSelector:
             inside = (n for n in imported.files if is_within(self._layout.path_of(n), place))
             source = Bundle("", {os.path.relpath(n, prefix): imported.files[n] for n in inside})
             own = [os.path.relpath(one, place) for one in self._own if is_within(one, place)]
+            accesses = self._accesses_in(place, shared)
             found = select_files(
-                source, Path(place), extra, spelled, self._accesses_in(place, shared), own
+                source, Path(place), extra, spelled, accesses, own, working=self._use.working
             )
             sizes |= {os.path.normpath(f"{prefix}/{n}"): size for n, size in found.sizes.items()}
             directories.update(os.path.normpath(f"{prefix}/{n}") for n in found.directories)
             self._modified.update(os.path.normpath(f"{prefix}/{n}") for n in found.modified)
             self._notes += found.notes
+            self._warnings += found.warnings
         # Tools find a project's root by its repository, whose content is not sent.
         for path in (
             Path(os.sep, one) for one in self._accesses.tested if one.endswith(REPOSITORIES)
@@ -410,7 +422,7 @@ class _ScriptSelector:
                 path = self._layout.path_of(name)
                 if (content := imported.files.get(name)) is None:
                     content = read_file(Path(path), name)
-                if name in sizes or not _is_private(path, name, content):
+                if name in sizes or not self._is_private(path, name):
                     files[name], free_bytes = content, free_bytes - size
                 else:
                     self._withheld.add(name)
@@ -425,6 +437,13 @@ class _ScriptSelector:
             )
         return files
 
+    def _is_private(self, path: str, name: str) -> bool:
+        """Judge a file that the script has not used."""
+        try:
+            return self._exclusions.is_credential(path, name, os.stat(path), is_used=False)
+        except OSError:
+            return True
+
     def _project_sizes(self) -> dict[str, int]:
         """Return the sizes of the projects' files, with markers and Python source first."""
         accesses = replace(
@@ -433,7 +452,7 @@ class _ScriptSelector:
         found = {
             name: size
             for project in self._projects
-            for path, size in project_files(project, accesses, self._own)
+            for path, size in project_files(project, accesses, self._own, self._exclusions)
             if is_valid_name(name := self._name(path)) and os.access(path, os.R_OK)
         }
         ranked = sorted(found, key=lambda name: os.path.splitext(name)[1] not in {"", ".py"})
@@ -503,10 +522,7 @@ def _mapped(accesses: FileAccesses, function: Callable[[str], str | None]) -> Fi
         frozenset(filter(None, map(function, paths))) for paths in sets
     )
     probed = frozenset(filter(None, map(function, accesses.probed)))
-    return FileAccesses(read, listed, written, tested, sampled, accesses.started_ns, probed=probed)
-
-
-def _is_private(path: str, name: str, content: bytes) -> bool:
-    with suppress(OSError):
-        return may_hold_secret(name, content) or is_credential(path, name, len(content))
-    return True
+    named = frozenset(filter(None, map(function, accesses.named)))
+    return FileAccesses(
+        read, listed, written, tested, sampled, accesses.started_ns, probed=probed, named=named
+    )

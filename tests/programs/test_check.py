@@ -57,13 +57,14 @@ def test_check_finds_the_files_that_a_program_reads_and_prints_its_output_once(
         READS + "open('log.txt', 'w').write(open('.env').read() if os.path.exists('.env') else '')"
     )
     files = {"table.tsv": "1" + " " * 2_000_000, "unused.tsv": "2", ".env": "KEY=1"}
-    done = run_greedw("check", make_program("import os\n" + source, files), "--json")
+    program = make_program("import os\n" + source, files)
+    done = run_greedw("check", program, "--json")
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("hello 1") == 1
     answer = json.loads(done.stdout)
     assert answer["files"] == ["train_it.py", "table.tsv"]
     assert (
-        "credentials are not sent: .env. To send one to all machines: --with .env"
+        f"credentials are not sent: .env. To send one to all machines: --with {program.parent}/.env"
         in answer["notes"][0]
     )
 

@@ -63,8 +63,8 @@ def content_of(path: Path, on_progress: Callable[[int], None] = lambda _: None) 
 def test_second_run_reads_only_the_changed_files(
     table: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checks = Mock(wraps=credentials.is_credential)
-    monkeypatch.setattr(credentials, "is_credential", checks)
+    checks = Mock(wraps=credentials.find_evidence)
+    monkeypatch.setattr(credentials, "find_evidence", checks)
     client = Mock(spec=ControlClient)
     client.with_longer_timeout.return_value = client
     client.send.return_value = UploadReply(())

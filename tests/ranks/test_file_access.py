@@ -233,3 +233,34 @@ def test_libraries_and_credentials_stay_on_their_own_machine(run, user, homes):
         os.makedirs(cache.parent.resolve() / "inner", exist_ok=True)
     """
     assert run(source, **homes).messages == []
+
+
+@pytest.mark.slow
+def test_ignored_directory_is_listed_in_full_and_only_read_files_are_sent(run):
+    write(".greedwignore", "interviews/")
+    write("interviews/a.csv", "read")
+    write("interviews/b.csv", "unread")
+    source = """
+        barrier(os.listdir("interviews"))
+        assert read("interviews/a.csv") == "read"
+        assert not rank or __import__("posix").listdir("interviews") == ["a.csv"]
+    """
+    assert run(source, "train.py", "interviews").notes == [
+        "sent despite .greedwignore, because the run uses them: interviews/a.csv"
+    ]
+
+
+@pytest.mark.slow
+def test_rank_that_skips_a_withheld_sample_causes_a_warning_whose_advice_works(run):
+    for number in range(5):
+        write(f"data/{number}.json", f'{{"key": "clip_0000{number}"}}')
+    write("data/3.json", "hf_" + "a" * 34)
+    source = """
+        errors = [error_of(read, f"data/{number}.json") for number in range(5)]
+        assert sum(map(bool, errors)) == rank * int(sys.argv[1])
+        barrier()
+    """
+    (warning,) = run(source, "train.py", "1").messages
+    assert warning.text.startswith("warning: rank 1 cannot read")
+    assert "--with data/3.json." in warning.text
+    assert run(source, "train.py", "0", extra=(b"data/3.json",)).messages == []

@@ -104,7 +104,8 @@ def check_program(
     """
     packed, packages = program.pack(), program.packages.imported
     result = _run_round(program, packed, options, optimizer, state_dir)
-    notes, files = [*program.data.notes, *result.notes], program.files
+    notes = [*program.data.notes, *program.data.warnings, *result.notes]
+    files = program.files
     if packages:
         notes.append(f"every machine needs {formatting.listing([str(one) for one in packages])}")
     if as_json:

@@ -246,6 +246,8 @@ def upload_program(
     print_stderr(f"Files sent with the job: {program.summary()}")
     for note in program.data.notes:
         print_stderr(f"note: {note}")
+    for warning in program.data.warnings:
+        print_stderr(f"warning: {warning}")
     if program.data.sizes or program.data.directories:
         manifest = _create_manifest(program, is_awaited=is_awaited)
         packed = program.pack(manifest)

@@ -8,6 +8,9 @@ directory.
 A hidden path is shared only if the run has created its content, or if rank 0 reads it and it is
 empty or in a cache. That never applies to repositories, credentials and the settings in a general
 directory.
+
+``exclusions.py`` decides what a credential is. A rank can list an ignored directory like any other.
+It gets an ignored file only by reading it, and the user is then told.
 """
 
 import errno
@@ -23,12 +26,19 @@ from typing import Final
 from greedw_daemon.rank_process.files.paths import PrivatePathError, SharedPaths, status_of
 from greedw_daemon.rank_process.files.records import SharedKind
 from greedw_p2p.interception.policy import Use
-from greedw_p2p.shipping.command_data import holds_secret
-from greedw_p2p.shipping.credentials import has_credential_path, is_secret_module
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping.credentials import has_credential_path
+from greedw_p2p.shipping.exclusions import (
+    Omission,
+    PathExclusions,
+    is_environment,
+    is_hidden_or_generated,
+    used_ignored_note,
+    with_options,
+)
 from greedw_p2p.shipping.file_access import REPOSITORIES
 from greedw_p2p.shipping.file_layout import FileLayout, is_below, is_translated, is_within
-from greedw_p2p.shipping.file_selection import is_environment, is_hidden_or_generated
-from greedw_p2p.shipping.project_files import is_general_directory
+from greedw_p2p.shipping.project_files import is_general_directory, rule_directories
 
 _PRIVATE: Final = "greedw does not share hidden files and possible credentials among ranks"
 _OUTSIDE: Final = (
@@ -51,6 +61,10 @@ class Access:
         )
         self._paths = SharedPaths(self._working, [*self._given, self._working])
         self._trees, self._writable = set(self._given), {self._working}
+        self._exclusions = PathExclusions(rule_directories(self._working))
+        for directory in filter(os.path.isdir, self._given):
+            self._exclusions.add_data(directory)
+        self._sent_ignored: set[str] = set()
         self._open_trees: set[str] = set()
         """The existing directories that accept new entries at any depth."""
 
@@ -199,12 +213,26 @@ class Access:
             raise problem
         if not os.path.isfile(path):
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
-        for one in {path, os.path.realpath(path)}:
-            top = dirname(one.removesuffix(self._paths.inner(one)))
-            if holds_secret(one, top, is_used=path in self._used) or (
-                one.endswith(".py") and is_secret_module(one, Path(one).read_bytes())
-            ):
-                raise self._private_error(path)
+        if self._is_credential(path):
+            raise self._private_error(path)
+
+    def record_transfer(self, path: str) -> None:
+        """Record that a rank gets a file's content; raises OSError."""
+        try:
+            if self._exclusions.is_ignored(path):
+                self._sent_ignored.add(path)
+        except ProgramError as error:
+            raise OSError(errno.EACCES, str(error)) from error
+
+    def is_withheld_data(self, path: str) -> bool:
+        """Return whether a file of a data set is visible, but counts as a credential."""
+        is_data = self._exclusions.reduces_data(path, self._name(path), Omission.CREDENTIAL)
+        return is_data and os.path.isfile(path) and self._is_credential(path)
+
+    def notes(self) -> list[str]:
+        """Return a note on the ignored files that ranks have read, if there are any."""
+        paths = sorted(map(self._typed, self._sent_ignored))
+        return [used_ignored_note(paths)] if paths else []
 
     def check_write(self, path: str, *, may_be_hidden: bool = False) -> None:
         """Raise OSError unless ranks may create a path."""
@@ -238,14 +266,36 @@ class Access:
     def _accepts_entries(self, directory: str) -> bool:
         return directory in self._writable or is_below(directory, self._open_trees)
 
+    def _is_credential(self, path: str) -> bool:
+        """Judge a file and its target. An unreadable one counts too."""
+        is_used = path in self._used
+        try:
+            return any(
+                self._exclusions.is_credential(one, self._name(one), os.stat(one), is_used=is_used)
+                for one in {path, os.path.realpath(path)}
+            )
+        except OSError:
+            return True
+
+    def _name(self, path: str) -> str:
+        """Return the part of a path below its project, or from its shared directory on."""
+        parents = _upward(dirname(path))
+        top = next((one for one in parents if one in self._trees), dirname(path))
+        start = top if is_within(self._working, top) else dirname(top)
+        return path.removeprefix(start).lstrip(os.sep)
+
+    def _typed(self, path: str) -> str:
+        return os.path.relpath(path, self._working) if is_within(path, self._working) else path
+
     def _private_error(self, path: str) -> OSError:
-        given = os.path.relpath(path, self._working) if is_within(path, self._working) else path
-        text = f"{_PRIVATE}. To share this one: --with {given}. Pass secret values with --env"
+        remedy = with_options([self._typed(path)])
+        text = f"{_PRIVATE}. To share this one: {remedy}. Pass secret values with --env"
         return PrivatePathError(errno.EACCES, text)
 
     def _outside_error(self, path: str) -> OSError:
         is_whole = os.path.isdir(path) or is_general_directory(Path(path).parent)
-        text = f"{_OUTSIDE}. To share this one: --with {path if is_whole else dirname(path)}"
+        remedy = with_options([path if is_whole else dirname(path)])
+        text = f"{_OUTSIDE}. To share this one: {remedy}"
         return OSError(errno.EACCES, text)
 
     def _has_invisible(self, directory: str) -> bool:

@@ -351,8 +351,18 @@ class Locator:
         except PermissionError:  # a suspicious configuration is shared once rank 0 has read it
             if mirror.refresh(path).problem or use is Use.IMPORT or self._wait(path, None, _WAIT_S):
                 raise
-            mirror.provide(path, entry, use)
+            self._provide_or_warn(path, entry, use)
         return mirror.root + path
+
+    def _provide_or_warn(self, path: str, entry: OriginEntry, use: Use) -> None:
+        """A data set may skip a sample that it cannot read, so the error is not enough."""
+        try:
+            self._mirror.provide(path, entry, use)
+        except PermissionError as error:
+            if (reply := self._mirror.refresh(path)).is_withheld:
+                problem = os.fsencode(str(error.strerror))
+                self.withheld[path] = replace(reply, problem=problem, is_private=True)
+            raise
 
     def _stand_in(self, path: str, entry: OriginEntry) -> str:
         """Return a sparse file with an entry's size and time."""

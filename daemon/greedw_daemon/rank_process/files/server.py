@@ -114,7 +114,7 @@ class OriginServer:
         for path in self._outputs.copies:
             self._outputs.drop_equal_copies(path)
         self._outputs.mark_copies()
-        return self._outputs.notes()
+        return [*self._outputs.notes(), *self._access.notes()]
 
     def _serve(self, rank: int, request: Request) -> OriginReply:
         if isinstance(request, records.NextOrder):
@@ -179,11 +179,12 @@ class OriginServer:
         # Rank 0 cannot get to the path while it waits for this rank's lock.
         is_blocked = 0 < self._order.acquired_ns(rank) < self._order.collectives.blocked_ns
         is_running = not self.has_rank_0_exited and not (is_blocked and self._locks.paths_of(rank))
+        is_withheld = self._access.is_withheld if problem else self._access.is_withheld_data
         return OriginReply(
             entries,
             has_more,
             is_pending=is_behind and is_running and not self._access.is_settled(path),
-            is_withheld=bool(problem) and self._access.is_withheld(path),
+            is_withheld=is_withheld(path),
             problem=os.fsencode(str(problem.strerror)) if problem else b"",
             is_private=isinstance(problem, PrivatePathError),
             time_ns=time.time_ns(),
@@ -193,6 +194,7 @@ class OriginServer:
         self._access.check_read(path)
         if self._batches.has(path):
             return OriginReply(is_pending=True)
+        self._access.record_transfer(path)
         with open(newest(self._scratch, path), "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
