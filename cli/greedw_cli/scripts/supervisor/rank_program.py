@@ -139,7 +139,8 @@ def _with_data(
     given = {
         str(one): one.stat().st_size for one in extra if one.is_file() and _is_outside_data(one)
     }
-    selected = select_data(named, sorted(searched), files.bundle.files.values()) | given
+    texts = files.bundle.files.values()
+    selected = select_data(named, sorted(searched), texts, set(map(str, extra))) | given
     for path, size in selected.items():
         if replace_prefix(path, directories) is None:
             top = next(one for one in (*named, *given) if is_within(path, one))
