@@ -23,9 +23,10 @@ from typing import Final
 
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY, PathKind, PathList, PathState
 from greedw_p2p.record import Record
+from greedw_p2p.shipping.exclusions import is_environment
 from greedw_p2p.shipping.file_access import REPOSITORIES
 from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.file_selection import is_environment, parents_of
+from greedw_p2p.shipping.file_selection import parents_of
 
 _SOURCE: Final = re.compile(
     r".*\.(py[ciwx]?|pxd|so|ipynb|(ba|z)?sh|sbatch|slurm|c|cc|cpp|cuh?|h|hpp|r|jl|rs|go|lua)"

@@ -17,11 +17,7 @@ from greedw_cli.jobs.data_digests import DataDigests
 from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.jobs.program_start import UploadProgress, upload_packed
 from greedw_cli.scripts.command.whole.command_code import find_code
-from greedw_cli.scripts.command.whole.project_selection import (
-    IGNORE_FILE,
-    ProjectSelection,
-    is_machine_path,
-)
+from greedw_cli.scripts.command.whole.project_selection import ProjectSelection, is_machine_path
 from greedw_cli.scripts.command_variables import command_launch, withheld_credentials
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.waiting import reporting_wait
@@ -44,6 +40,7 @@ from greedw_p2p.shipping import bundle
 from greedw_p2p.shipping.command_data import named_paths
 from greedw_p2p.shipping.credentials import CredentialCheck
 from greedw_p2p.shipping.file_layout import encoded, is_below, is_translated, replace_prefix
+from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, ManifestFile
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
@@ -106,6 +103,8 @@ class PackedRun:
         print_stderr(f"Files sent with the run: {self._files.summary()}")
         for note in self._notes(hosts):
             print_stderr(f"note: {note}")
+        for warning in self._files.warnings():
+            print_stderr(f"warning: {warning}")
         for main in map(os.fsdecode, self._code.scripts[:1]):
             if os.path.realpath(main) not in self._files.sizes and not is_machine_path(main):
                 name = os.path.relpath(main)
