@@ -39,9 +39,9 @@ from greedw_daemon.whole_runs.result_kinds import (
     is_shared_table,
 )
 from greedw_p2p.record import Record
+from greedw_p2p.shipping.exclusions import is_environment
 from greedw_p2p.shipping.file_access import REPOSITORIES
 from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.file_selection import is_environment
 from greedw_p2p.shipping.manifest import FileContent, hash_file
 
 _SOURCE: Final = re.compile(

@@ -186,7 +186,7 @@ class Workspace:
         sources: dict[FileContent, SpareFile] = {}
         if self._total_bytes >= SPARE_BYTES_MIN or not is_stored:
             for name, file in self._reused.items():
-                if file.content in contents and file.content:
+                if file.content is not None and file.content in contents:
                     sources[file.content] = SpareFile(self._root + name, is_kept=True)
             sources |= self._spare.find(contents)
         for state in states:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli import formatting
-from greedw_cli.scripts.command.whole.project_selection import IGNORE_FILE
 from greedw_daemon.whole_runs.directories import (
     SentFiles,
     read_command,
@@ -18,6 +17,7 @@ from greedw_daemon.whole_runs.directories import (
 from greedw_daemon.whole_runs.path_lists import PathList, WholeCommand
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import format_names
+from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
 _STAGE: Final = re.compile(
