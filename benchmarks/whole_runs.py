@@ -5,6 +5,7 @@
 Needs root, two cores, iproute2, rsync, OpenSSH and PyTorch. A laptop and a desk have one core and
 one network namespace each. Their link is not limited, and both tools encrypt it. rsync copies the
 project before the command and back after it. Traffic is what the laptop sends, with all headers.
+Writes are those of both machines, which share a disk.
 The sweep's times are also stored in benchmarks/cells, for headline_chart.py.
 """
 
@@ -16,10 +17,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import psutil
@@ -39,14 +40,39 @@ from report import failed, spread, table
 from wall_clock import CELLS
 
 NAMES: Final = "laptop", "desk"
+DATA_BYTES: Final = 2 * 10**9
 FILES: Final = 20_000
-FILE_BYTES: Final = 50_000
+RESULT_BYTES: Final = 5 * 10**9
 SEEDS: Final = range(6)
 EPOCHS: Final = 24
 REPEATS: Final = 5
 TIMEOUT_S: Final = 3600
 
 Rows = Iterator[list[str]]
+
+
+class Cost(NamedTuple):
+    """One whole command."""
+
+    total_s: float
+    sent_bytes: int
+    written_bytes: int
+
+
+def cost_text(costs: Sequence[Cost]) -> str:
+    """Return the times, and the largest traffic and writes."""
+    times = [cost.total_s for cost in costs]
+    sent = max(cost.sent_bytes for cost in costs) / 1e6
+    written = max(cost.written_bytes for cost in costs) / 1e6
+    total = spread(times, "s") if len(times) > 1 else f"{times[0]:.1f} s"
+    return f"{total}; {sent:,.1f} MB sent, {written:,.0f} MB written"
+
+
+def written_bytes() -> int:
+    """Write all pending data, and return the disks' counter."""
+    os.sync()
+    counters = psutil.disk_io_counters()
+    return 0 if counters is None else counters.write_bytes
 
 
 class OneCoreMachines(NamespaceNetwork):
@@ -86,23 +112,37 @@ class Contest:
         cells = (spread([delay_s(line) for _ in range(REPEATS)], "s") for line in lines)
         yield ["start of a small project", *cells]
 
-    def data(self) -> Rows:
-        """Submit a large project, and submit it again after an edit of its script."""
+    def data(self, files: int) -> Rows:
+        """Submit a large project, and submit it again after edits of its script."""
         self._enter("large", "")
-        for number in range(FILES):
+        for number in range(files):
             path = self._project / "data" / f"class-{number % 100}" / f"image-{number}.bin"
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(os.urandom(FILE_BYTES))
-        for title in ("first", "repeated"):
-            (self._project / "train.py").write_text(f"print({title!r})\n")
-            cells: list[str] = []
-            for line in (self._copied(self._local()), self._submitted("desk")):
-                os.sync()
-                before, started_s = sent_bytes(self._laptop.pid), time.monotonic()
-                self._run(line)
-                megabytes = (sent_bytes(self._laptop.pid) - before) / 1e6
-                cells.append(f"{megabytes:,.1f} MB, {time.monotonic() - started_s:.1f} s")
-            yield [f"1 GB in 20,000 files, {title} run", "", *cells]
+            path.write_bytes(os.urandom(DATA_BYTES // files))
+        lines = self._copied(self._local()), self._submitted("desk")
+        for title, repeats in ("first run", 1), ("after an edit", REPEATS):
+            costs: list[list[Cost]] = [[] for _ in lines]
+            for number in range(repeats):
+                (self._project / "train.py").write_text(f"print({title!r}, {number})\n")
+                for found, line in zip(costs, lines, strict=True):
+                    found.append(self._cost(line))
+            yield [f"2 GB in {files:,} files, {title}", "", *map(cost_text, costs)]
+
+    def result(self) -> Rows:
+        """Run a script that writes a large file, and then two that write nothing."""
+        write = f"for _ in range({RESULT_BYTES // 10**7}): file.write(os.urandom(10**7))"
+        scripts = {
+            "a run with a result of 5 GB": f"import os\nfile = open('model', 'wb')\n{write}\n",
+            "the run after it": "print(1)\n",
+            "the next one": "print(2)\n",
+        }
+        rows = {title: [title, ""] for title in scripts}
+        for line in (self._copied(self._local()), self._submitted("desk")):
+            self._enter("result", "")
+            for title, script in scripts.items():
+                (self._project / "train.py").write_text(script)
+                rows[title].append(cost_text([self._cost(line)]))
+        yield from rows.values()
 
     def sweep(self, epochs: int) -> Rows:
         """Time six trainings on both machines, until all their files are on the laptop."""
@@ -138,6 +178,13 @@ class Contest:
         cell = f"{self._processes() - 2} processes, {megabytes:.1f} MB"
         yield [f"{count} queued runs of 10 MB add", "", "", cell]
 
+    def _cost(self, line: str) -> Cost:
+        sent, written = sent_bytes(self._laptop.pid), written_bytes()
+        started_s = time.monotonic()
+        self._run(line)
+        total_s = time.monotonic() - started_s
+        return Cost(total_s, sent_bytes(self._laptop.pid) - sent, written_bytes() - written)
+
     def _sweep_cell(self, line: str) -> Cell:
         digits = load_digits("").train
         self._enter("sweep", (Path(__file__).parent / "models" / "seeded_loop.py").read_text())
@@ -152,7 +199,8 @@ class Contest:
 
     def _enter(self, name: str, script: str) -> None:
         self._project = self._cluster.directory / name
-        shutil.rmtree(self._project, ignore_errors=True)
+        for directory in (self._project, f"{self._project}-copy"):
+            shutil.rmtree(directory, ignore_errors=True)
         self._project.mkdir()
         (self._project / "train.py").write_text(script)
 
@@ -221,7 +269,9 @@ def measure(options: argparse.Namespace) -> list[list[str]]:
         parts: dict[str, Callable[[], Rows]] = {
             "start": contest.start,
             "sweep": lambda: contest.sweep(options.epochs),
-            "data": contest.data,
+            "data": lambda: contest.data(FILES),
+            "files": lambda: contest.data(10 * FILES),
+            "result": contest.result,
             "queue": lambda: contest.queue(options.queued),
         }
         return [row for name in options.only or parts for row in parts[name]()]
@@ -232,7 +282,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--only", nargs="+", choices=("start", "sweep", "data", "queue"))
+    parts = "start", "sweep", "data", "files", "result", "queue"
+    parser.add_argument("--only", nargs="+", choices=parts)
     parser.add_argument("--epochs", type=int, default=EPOCHS, help="enough for about a minute")
     parser.add_argument("--queued", type=int, default=200)
     try:

@@ -11,7 +11,6 @@ from itertools import zip_longest
 from typing import Annotated, Final
 
 import msgspec
-import numpy as np
 
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import Cause, ContributionError
@@ -146,6 +145,8 @@ def add_rows(one: bytes, other: bytes) -> bytes:
     """Return the sum of two rows of step values. The shorter one is padded with zeros."""
     if not one or not other:
         return one or other
+    import numpy as np  # noqa: PLC0415 - short processes need only the records
+
     rows = (np.frombuffer(row, "<f4", len(row) // 4) for row in (one, other))
     shorter, longer = sorted(rows, key=len)
     total = longer.copy()

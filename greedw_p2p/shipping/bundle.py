@@ -50,7 +50,7 @@ DEPTH_MAX: Final = 16
 """Maximum number of components in a file's relative path."""
 
 _FORMAT: Final = 1
-_BEST_COMPRESSION_BYTES_MAX: Final = 4 * MIB
+_BEST_COMPRESSION_BYTES_MAX: Final = 512 * KIB
 """A larger bundle is mostly a list of digests, on which a higher level only takes longer."""
 
 _GENERATED_FILES: Final = 5

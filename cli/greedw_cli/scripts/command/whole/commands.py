@@ -1,5 +1,6 @@
 """The forms of ``greedw run`` and ``greedw resume`` for whole runs. All return an exit code."""
 
+import gc
 import os
 import shlex
 import time
@@ -50,6 +51,7 @@ def run_whole(
     chosen = client.send(ChooseHosts(options.on, options.without))
     for note in chosen.notes:
         print_stderr(f"note: {note}")
+    gc.disable()  # collections would take a fifth of the time for a project with many files
     try:
         with _settled(project):
             packed = PackedRun(command, interpreter, project, options)
@@ -59,6 +61,9 @@ def run_whole(
             files = packed.upload_project(client)
     except OSError as error:
         raise DaemonError(f"the project cannot be read: {error}") from error
+    finally:
+        gc.freeze()
+        gc.enable()
     line = as_reason(shlex.join(command.words))
     if len(line) > COMMAND_CHARS_MAX:  # the runs of a sweep often differ only at the end
         line = f"{line[: COMMAND_CHARS_MAX // 2 - 3]}...{line[-COMMAND_CHARS_MAX // 2 :]}"
