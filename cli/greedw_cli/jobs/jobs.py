@@ -43,6 +43,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SubmitPageRank, SubmitResume, SubmitTraining
 from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_daemon.runs.status import RunStatus
+from greedw_daemon.runs.termination import STOP_S_MAX
 from greedw_daemon.system.clock import process_age_s
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
@@ -52,8 +53,8 @@ from greedw_p2p.node.status import JobStage
 PREPARE_TIMEOUT_S: Final = 300.0
 """Timeout of a submission: every member first loads the data and may compile kernels."""
 
-STOP_TIMEOUT_S: Final = 60.0
-"""Timeout of a stop, which waits for the current round."""
+STOP_TIMEOUT_S: Final = STOP_S_MAX + 25.0
+"""Timeout of a stop, which waits for the current round, or for a script on another machine."""
 
 SCHEMA: Final = 1
 _RUN_POLL_S: Final = 0.5

@@ -12,19 +12,23 @@ from greedw_cli.jobs.job_choice import choose_job, current_runs, known_jobs, req
 from greedw_cli.jobs.jobs import STOP_TIMEOUT_S
 from greedw_cli.jobs.run_text import running_ranks
 from greedw_cli.status_details import JobDetails, NodeDetails
+from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.whole_run_calls import ChangeWholeRun, GetWholeRunWait, RunAction
 from greedw_daemon.runs.abandoned_jobs import abandon_job
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
+from greedw_daemon.runs.termination import GRACE_PERIOD_S
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
 from greedw_p2p.node.status import JobStage
 
 _POLL_S: Final = 0.25
-_WHOLE_RUN_S: Final = 40.0
+_WHOLE_RUN_S: Final = GRACE_PERIOD_S + 20.0
 """Time for a whole run's command to end, and for results of an ordinary size to arrive."""
+
+_SCRIPT_WAIT: Final = f"the script has up to {GRACE_PERIOD_S:.0f} s to save and exit"
 
 
 def stop(
@@ -63,6 +67,12 @@ def stop(
         _stop_job(client, choose_job(known.jobs, job))
 
 
+def stop_script(directory: RunDirectory) -> None:
+    """End a local run's script, and explain a long wait; raises DaemonError."""
+    with reporting_wait(lambda: _SCRIPT_WAIT):
+        directory.stop()
+
+
 def _default_run(known: NodeDetails) -> RunStatus | None:
     """Return the run of the running job, or without one the only run that has not ended."""
     has_job = any(job.state.is_in_progress for job in known.jobs)
@@ -88,23 +98,35 @@ def _stop_whole_run(client: ControlClient, run: RunStatus) -> None:
     if run.has_ended:
         raise DaemonError(f"the run {run.id} has already ended")
     client.send(ChangeWholeRun(run.id, RunAction.STOP))
-    deadline_s = time.monotonic() + _WHOLE_RUN_S
-    while (after := current_runs(client).run_named(run.id)) is not None and not after.has_ended:
-        if not run.is_local and after.state is RunState.FINISHING:
-            break
-        wait = client.send(GetWholeRunWait(run.id)) if run.is_local else None
-        is_blocked = wait is not None and (wait.is_host_absent or bool(wait.disk_error))
-        if time.monotonic() > deadline_s or (is_blocked and after.whole and after.whole.host):
-            reason = f": it waits for {after.waits_for}" if after.waits_for else "."
-            print_line(f"The stop of {run.id} is recorded, but the run has not ended yet{reason}")
-            return
-        time.sleep(_POLL_S)
+    with reporting_wait(lambda: f"{_SCRIPT_WAIT}, and then its results come back"):
+        after = _await_whole_run(client, run)
+    if after is not None and not _is_stop_complete(after):
+        reason = f": it waits for {after.waits_for}" if after.waits_for else "."
+        print_line(f"The stop of {run.id} is recorded, but the run has not ended yet{reason}")
+        return
     if after is None or after.whole is None or not run.is_local:
         print_line(f"The run {run.id} is stopped. Any results go to {run.machine}.")
         return
     for line in after.whole.outcome:
         print_line(line)
     _print_outcome(client, run)
+
+
+def _await_whole_run(client: ControlClient, run: RunStatus) -> RunStatus | None:
+    """Return a stopped run's status once it has ended, is blocked, or has taken too long."""
+    deadline_s = time.monotonic() + _WHOLE_RUN_S
+    while (after := current_runs(client).run_named(run.id)) and not _is_stop_complete(after):
+        wait = client.send(GetWholeRunWait(run.id)) if run.is_local else None
+        is_blocked = wait is not None and (wait.is_host_absent or bool(wait.disk_error))
+        if time.monotonic() > deadline_s or (is_blocked and after.whole and after.whole.host):
+            break
+        time.sleep(_POLL_S)
+    return after
+
+
+def _is_stop_complete(run: RunStatus) -> bool:
+    """Only a whole run's origin waits for its results."""
+    return run.has_ended or (not run.is_local and run.state is RunState.FINISHING)
 
 
 def _stop_job(client: ControlClient, job: JobDetails) -> None:
@@ -118,7 +140,7 @@ def _stop_job(client: ControlClient, job: JobDetails) -> None:
 
 
 def _stop_without_quorum(client: ControlClient, directory: RunDirectory, run: RunStatus) -> None:
-    directory.stop()
+    stop_script(directory)
     for job in known_jobs(client):
         if (job.run or job.id) == run.id and not job.state.has_ended:
             abandon_job(directory, job.id)
@@ -131,7 +153,7 @@ def _stop_without_quorum(client: ControlClient, directory: RunDirectory, run: Ru
 def _stop_run(client: ControlClient, state_dir: Path, run: RunStatus) -> None:
     local = RunDirectory.named(state_dir, run.id) if run.is_local else None
     if local is not None and run.state is RunState.STARTING:
-        local.stop()  # first, because the script may be about to submit its job
+        stop_script(local)  # first, because the script may be about to submit its job
     try:
         had_job = _stop_active_job(client, run)
     except DaemonError:
@@ -141,7 +163,7 @@ def _stop_run(client: ControlClient, state_dir: Path, run: RunStatus) -> None:
         return
     finally:
         if local is not None:
-            local.stop()  # the daemon may belong to another user, or have no quorum
+            stop_script(local)  # the daemon may belong to another user, or have no quorum
     try:
         client.send(calls.StopRun(run.id))
     except DaemonError as error:
@@ -191,7 +213,7 @@ def _stop_script_only(state_dir: Path, given: str | None) -> bool:
     if len(runs) != 1 or given == "":
         return False
     run, record = runs[0]
-    run.stop()
+    stop_script(run)
     abandon_job(run, record.job)
     print_line(f"The script of {record.id} is stopped.")
     print_stderr(

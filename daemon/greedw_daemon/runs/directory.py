@@ -22,6 +22,7 @@ from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.run_events import RunEvent, SavedPoint, WaitReported, record_after
 from greedw_daemon.runs.script_files import ScriptFiles
+from greedw_daemon.runs.termination import STOP_S_MAX, SUPERVISOR_EXIT_S
 from greedw_daemon.store.entries import ALL_STEPS, Kind, list_entries, program_entry
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
 from greedw_p2p.log.history import RunState
@@ -46,12 +47,6 @@ CHECKPOINT_PREFIX: Final = "greedw-step-"
 _RESTART_PREFIX: Final = "restart-"
 _LOCK_WAIT_S: Final = 0.5
 """Time for which taking the lock is retried, because ``is_running`` also holds it briefly."""
-
-_TERMINATE_S: Final = 5.0
-"""Time that a script gets to exit after each signal."""
-
-RANK_EXIT_S: Final = 20.0
-"""Further time for rank 0, whose handler for SIGTERM may save a checkpoint."""
 
 _START_S_MAX: Final = 60.0
 """Age below which a run is not deleted: its command may not have taken the lock yet."""
@@ -275,8 +270,6 @@ class RunDirectory:
         with contextlib.suppress(OSError):  # the run then counts as interrupted
             self.set_stopped(is_stopped=True)
         process, started_s = 0, time.monotonic()
-        with contextlib.suppress(OSError, MalformedMessageError):
-            started_s += RANK_EXIT_S if self.read().ranks else 0
         while self.is_running():
             elapsed_s = time.monotonic() - started_s
             with contextlib.suppress(OSError, ValueError):  # the process is starting or exiting
@@ -284,15 +277,15 @@ class RunDirectory:
                     process = holder
                     os.kill(process, signal.SIGTERM)
                     os.killpg(process, signal.SIGCONT)
-                elif elapsed_s > _TERMINATE_S:
+                elif elapsed_s > SUPERVISOR_EXIT_S:
                     os.killpg(process, signal.SIGKILL)
-            if elapsed_s > 3 * _TERMINATE_S:
+            if elapsed_s > STOP_S_MAX:
                 raise DaemonError(
                     f"the script of {self.read().id} has not ended",
                     hint=f"as its user, end the process whose command line has {self.path}",
                 )
             time.sleep(_POLL_S)
-        if process:
+        if process:  # a supervisor of 0.7.0 may have left processes behind
             with contextlib.suppress(OSError):
                 os.killpg(process, signal.SIGTERM)
 

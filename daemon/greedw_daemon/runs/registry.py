@@ -17,6 +17,7 @@ from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
 from greedw_daemon.runs.disk_waits import evict_for_waits
 from greedw_daemon.runs.run_times import read_times
 from greedw_daemon.runs.status import RunStatus, run_statuses
+from greedw_daemon.runs.termination import STOP_S_MAX
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
@@ -34,7 +35,9 @@ _SCAN_TICKS: Final = 4
 _REQUEST_TICKS: Final = 20
 """Interval of history requests. A suspended machine can miss jobs without losing a connection."""
 
-_STOP_TIMEOUT_S: Final = 30.0
+_STOP_TIMEOUT_S: Final = STOP_S_MAX + 5.0
+"""Time for a peer to end a script, and to report that."""
+
 _POLL_S: Final = 0.05
 
 UNREAD_STATES_KEPT: Final = 2

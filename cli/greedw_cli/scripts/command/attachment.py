@@ -12,6 +12,7 @@ from typing import BinaryIO, Final, Self
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.jobs.credentials import require_credentials
+from greedw_cli.jobs.stop import stop_script
 from greedw_cli.scripts.command.background import POLL_S, ScriptOutput, start_script
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.script_input import forward_input
@@ -171,7 +172,7 @@ class Attachment:
                 f"{subject}: greedw stop {record.id}"
             )
         else:
-            self._directory.stop()
+            stop_script(self._directory)
             print_stderr(
                 "The script is canceled. If its job had just started, greedw jobs shows it."
             )

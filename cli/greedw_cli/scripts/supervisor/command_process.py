@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from greedw_cli.scripts.supervisor.output_recorder import OutputRecorder
@@ -14,7 +15,9 @@ from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.runs import emergency_space
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.runs.disk_waits import clear_waits
+from greedw_daemon.runs.hook_variables import EXECUTION_VARIABLE
 from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.runs.termination import Termination
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_p2p.disk_limit import SUBJECTS, release_spares, set_aside
 
@@ -29,7 +32,9 @@ class CommandProcess:
         enter_tracing: Callable[[], None] | None = None,
     ) -> None:
         """Start the command, whose process first calls ``enter_tracing``; raises OSError."""
-        self._run, self.is_terminated = directory.path, False
+        self._run = directory.path
+        self._execution = Path(environment[EXECUTION_VARIABLE])
+        self._termination: Termination | None = None
         self.is_interrupted = False
         # After ``greedw run &`` in a shell script, the command would inherit SIG_IGN.
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -56,10 +61,15 @@ class CommandProcess:
         for recorder in self._recorders:
             recorder.start()
 
-    def terminate(self, processes: set[int]) -> None:
-        """Send SIGTERM to the command's processes, because a shell would not pass it on."""
-        self.is_terminated = True
-        self._signal(processes, signal.SIGTERM)
+    @property
+    def is_terminated(self) -> bool:
+        """Whether the command's grace period has begun."""
+        return self._termination is not None
+
+    def terminate(self) -> Termination:
+        """Begin the command's grace period, unless it has begun. The caller must wait for it."""
+        self._termination = self._termination or Termination(self._execution)
+        return self._termination
 
     def kill(self, processes: set[int]) -> None:
         """End the command's processes without running their handlers."""

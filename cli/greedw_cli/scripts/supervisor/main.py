@@ -193,12 +193,7 @@ class _Supervisor:
     def _terminate(self) -> None:
         """End the command without ending the job: the machine may be shutting down."""
         self._execution.mark("terminated")
-        training = self._execution.training_process()
-        # The training process ends its own children. A loader reports a killed worker as an error.
-        processes = {one.pid for one in _descendants(os.getpid())}
-        if training is not None:
-            processes = (processes | {training}) - {one.pid for one in _descendants(training)}
-        self._child.terminate(processes)
+        self._child.terminate().finish()
 
     def _watch_setup(self) -> None:
         """Pass imports to the workers and look for unhooked processes, until the training call."""

@@ -15,8 +15,6 @@ import time
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from greedw_cli.console import print_stderr, report_error
 from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
@@ -45,9 +43,10 @@ from greedw_daemon.rank_process.launching.undo_log import UndoError
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
 from greedw_daemon.runs import run_events
-from greedw_daemon.runs.directory import PREEMPTED_EXIT, RANK_EXIT_S, RunDirectory
+from greedw_daemon.runs.directory import PREEMPTED_EXIT, RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.status import RankDetails
+from greedw_daemon.runs.termination import GRACE_PERIOD_S, is_loader
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.log.history import RankStatus, RunState
 from greedw_p2p.programs.marked_lines import without_marks
@@ -139,13 +138,17 @@ class _RankZero(CommandProcess):
         return _tail(*self._outputs[1])
 
     def end(self) -> None:
-        """End all processes of a command that has not succeeded, and complete its output."""
+        """End all processes of a command that has not succeeded. This may be repeated."""
         self.files.stop()
-        if self.process.poll() != 0:
-            self.terminate(self.processes())
-            self.await_exit(RANK_EXIT_S)
-            self.process.kill()
-            kill_command(self._scratch)
+        if self.is_terminated or self.process.poll() != 0:
+            termination = self.terminate()
+            if not termination.wait(_EXIT_NOTE_S):
+                _print_exit_wait(GRACE_PERIOD_S)
+                termination.finish()
+
+    def close(self) -> None:
+        """Complete the ended command's output, and delete its private files."""
+        self.process.poll()
         self.finish_output()
         for note in self.files.finish():
             print_stderr(f"note: {note}")
@@ -159,7 +162,7 @@ class _RankZero(CommandProcess):
     def await_exit(self, seconds: float) -> None:
         """Give the command's processes time to exit."""
         if not self._exits_within(_EXIT_NOTE_S):
-            print_stderr(f"Waiting up to {seconds:.0f} s for rank 0 to exit ...")
+            _print_exit_wait(seconds)
             self._exits_within(seconds - _EXIT_NOTE_S)
 
     def _exits_within(self, seconds: float) -> bool:
@@ -218,7 +221,7 @@ class _RankSupervisor:
             if InterruptRequest(self._directory.path).take():
                 if rank is None or rank.files.has_rank_0_exited:
                     raise _RunEndedError(Exit.INTERRUPTED)
-                rank.interrupt({one for one in rank.processes() if not _is_loader(one)})
+                rank.interrupt({one for one in rank.processes() if not is_loader(one)})
             status = rank.process.poll() if rank else None
             if rank and rank.must_run_as_rank(status):
                 self._rank = rank.restart_as_rank()
@@ -293,9 +296,14 @@ class _RankSupervisor:
             self._wait_line.close()
 
     def _end_rank(self) -> None:
-        rank, self._rank = self._rank, None
-        if rank is not None:
-            rank.end()
+        if (rank := self._rank) is not None:
+            rank.end()  # if a stop interrupts this, ``run`` continues the grace period
+            self._rank = None
+            rank.close()
+
+
+def _print_exit_wait(seconds: float) -> None:
+    print_stderr(f"Waiting up to {seconds:.0f} s for rank 0 to exit ...")
 
 
 def _tail(output: Path, start: int) -> str:
@@ -310,14 +318,6 @@ def _torchrun_command(record: RunRecord, ranks: int) -> str:
     is_script = words and (words[0] == "-m" or not words[0].startswith("-"))
     script = shlex.join(words) if is_script else "SCRIPT"
     return f"greedw run torchrun --nproc-per-node {ranks} {script}"
-
-
-def _is_loader(process: int) -> bool:
-    """Return whether a process is a loader's worker, which a rank needs until its handler runs."""
-    try:
-        return psutil.Process(process).name() == "pt_data_worker"
-    except psutil.Error:
-        return False
 
 
 def _earlier_runs(directory: RunDirectory, record: RunRecord) -> tuple[bytes, ...]:

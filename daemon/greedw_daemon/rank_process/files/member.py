@@ -39,6 +39,7 @@ from greedw_daemon.rank_process.files.transfers import Origin
 from greedw_daemon.rank_process.launching.orders import LaunchFiles, LaunchOrder
 from greedw_daemon.ranks.connection import RankConnection
 from greedw_daemon.ranks.protocol import RankSettings
+from greedw_daemon.runs.termination import Termination
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.process.child_processes import clean_up_at_exit
 from greedw_p2p.errors import DaemonError, GreedwError
@@ -72,6 +73,7 @@ class _Member:
         self._home = HomeComparison(self._origin, self._mirror.collectives)
         self._locator = Locator(self._mirror, self._command.shared, self._command.home)
         self._errors: ErrorTail | None = None
+        self._termination: Termination | None = None
         self._reported: set[bool] = set()
         """The kinds of withheld paths that have been reported, by whether they are private."""
 
@@ -83,7 +85,7 @@ class _Member:
             listener.bind(path)
         listener.listen()
         environment = command.environment(self._settings)
-        signal.signal(signal.SIGTERM, lambda _number, _frame: None)  # the whole group gets it
+        signal.signal(signal.SIGTERM, lambda _number, _frame: self._terminate())
         threading.Thread(target=self._accept, args=(listener,), daemon=True).start()
         threading.Thread(target=self._exchange, daemon=True).start()
         status = self._follow_orders(environment)
@@ -103,6 +105,11 @@ class _Member:
                 raise
             sys.stderr.write(f"greedw: {error}\n")
         return status
+
+    def _terminate(self) -> None:
+        """End the command. Its other processes keep their grace period if its launcher exits."""
+        self._termination = self._termination or Termination(self._scratch)
+        self._termination.finish()
 
     def _follow_orders(self, environment: dict[str, str]) -> int:
         """Run the launches of a script on rank 0, or the command itself, and return the status."""

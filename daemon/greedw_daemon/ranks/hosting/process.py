@@ -15,6 +15,7 @@ from typing import IO, Final
 import msgspec
 
 from greedw_daemon.ranks.protocol import OBSTACLE_KEY, RankSettings
+from greedw_daemon.runs.termination import KILL_WAIT_S, SUPERVISOR_EXIT_S
 from greedw_daemon.system.gpus import is_cpu_only, isolate_gpu
 from greedw_daemon.worker.hosting.masking import CredentialMask
 from greedw_daemon.worker.hosting.output import WorkerOutput
@@ -31,7 +32,6 @@ _BENCHMARK_TIMEOUT_S: Final = 120.0
 """The first import of PyTorch in a new environment can take a minute."""
 
 _POLL_S: Final = 0.05
-_TERMINATE_S: Final = 10.0
 _READ_BYTES: Final = 2**16
 _TAIL_BYTES: Final = 3000
 _TAIL_LINES: Final = 20
@@ -82,11 +82,11 @@ async def run_rank(settings: RankSettings, program: PreparedProgram, scratch: Pa
     try:
         await _wait(process)
     finally:
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            with contextlib.suppress(ProcessLookupError, TimeoutError):
-                os.killpg(process.pid, number)
-                async with asyncio.timeout(_TERMINATE_S):
-                    await _wait(process)
+        process.terminate()  # that process passes it on to the command
+        await _wait_at_most(process, SUPERVISOR_EXIT_S)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        await _wait_at_most(process, KILL_WAIT_S)
         last_lines = output.close()
     return ProcessExit(process.returncode, last_lines)
 
@@ -126,9 +126,7 @@ async def _output_of(resources: WorkerResources, threads: int, module: str, *arg
             raise DaemonError(f"it has not ended in {_BENCHMARK_TIMEOUT_S:.0f} s") from None
         finally:
             process.kill()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_TERMINATE_S):
-                    await _wait(process)
+            await _wait_at_most(process, KILL_WAIT_S)
         output.seek(0)
         text = output.read(_READ_BYTES).decode(errors="replace").strip()
     if process.returncode:
@@ -156,6 +154,12 @@ def _spawn(
     with contextlib.suppress(BrokenPipeError), process.stdin:  # its output then has the cause
         process.stdin.write(msgspec.msgpack.encode(settings))
     return process
+
+
+async def _wait_at_most(process: subprocess.Popen[bytes], seconds: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await _wait(process)
 
 
 async def _wait(process: subprocess.Popen[bytes]) -> None:
