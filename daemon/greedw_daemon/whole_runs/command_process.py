@@ -16,13 +16,11 @@ from typing import Final
 import psutil
 
 from greedw_daemon.runs import emergency_space
+from greedw_daemon.runs.termination import GRACE_PERIOD_S
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.whole_runs.directories import RUN_MARK, HostedFiles
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.worker.hosting.masking import CredentialMask
-
-STOP_S: Final = 20.0
-"""Time between SIGTERM and SIGKILL, in which a script may save a checkpoint."""
 
 _IDLE_S: Final = 10.0
 _IDLE_CPU_S: Final = 0.3
@@ -125,7 +123,7 @@ class HostedCommand:
     def terminate(self) -> None:
         """Send SIGTERM now, and SIGKILL later."""
         if not self.is_terminated:
-            self._kill_s = time.monotonic() + STOP_S
+            self._kill_s = time.monotonic() + GRACE_PERIOD_S
             signal_processes(self._files, signal.SIGTERM)
             signal_processes(self._files, signal.SIGCONT)
 
