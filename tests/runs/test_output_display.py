@@ -32,7 +32,7 @@ from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.directory import RunDirectory
 record = RunRecord(os.getcwdb(), (b"train.py",), 1, name="run-1")
 run = RunDirectory.create(pathlib.Path.cwd(), record)
-sys.exit(Attachment(run, start_script(run), (0, 0)).follow())
+sys.exit(Attachment(run, start_script(run)).follow())
 """
 SCRIPT = """
 from tqdm import tqdm

@@ -2,114 +2,102 @@
 
 import contextlib
 import math
-import signal
 import subprocess
-import sys
 import time
-from collections.abc import Sequence
-from typing import BinaryIO, Final, Self
+from pathlib import Path
+from typing import Final
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.jobs.credentials import require_credentials
 from greedw_cli.jobs.stop import stop_script
 from greedw_cli.scripts.command.background import POLL_S, ScriptOutput, start_script
+from greedw_cli.scripts.command.follower import Follower
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.script_input import forward_input
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import DaemonError
 from greedw_p2p.log.history import UNCOUNTED_STEPS
-
-_EARLIER_BYTES: Final = 4096
-"""Size of the earlier output that ``--attach`` shows."""
-
-_SECOND_CTRL_C_S: Final = 3.0
-_DUPLICATE_S: Final = 0.05
-"""A launcher such as ``timeout`` forwards the terminal's signal, so one Ctrl-C may arrive twice."""
 
 _UNANSWERED_S: Final = 10.0
 
 
-class Attachment:
-    """Shows a script's output from the given offsets on, and passes input to the script."""
+class Attachment(Follower):
+    """Follows a plain run or a run with ranks, and passes input to its script."""
 
     def __init__(
         self,
         directory: RunDirectory,
-        process: subprocess.Popen[bytes] | None,
-        offsets: tuple[int, int],
+        process: subprocess.Popen[bytes] | None = None,
+        *,
+        uses_stdout: bool = True,
     ) -> None:
         """``process`` is the script's process if this command has started it."""
-        self._directory, self._process, self._offsets = directory, process, offsets
+        super().__init__(directory.read().id, uses_stdout=uses_stdout)
+        self._directory, self._process = directory, process
         self._request = InterruptRequest(directory.path)
         self._answer_due_s = math.inf
+        self._output: ScriptOutput | None = None
 
-    @classmethod
-    def to_earlier(cls, directory: RunDirectory) -> Self:
-        """Attach to a script that is running or has ended."""
-        return cls(directory, None, _offsets(directory, _EARLIER_BYTES))
+    def restart(self, job: str | None) -> None:
+        """Start the script again unless it is running, and skip its earlier output.
 
-    @classmethod
-    def restart(cls, directory: RunDirectory, job: str | None) -> Self:
-        """Start a run's script again, unless it is running. ``job`` is the run's newest job."""
-        offsets, record = _offsets(directory, 0), directory.read()
+        ``job`` is the run's newest job.
+        """
+        directory, record = self._directory, self._directory.read()
         if not directory.is_running():
             require_credentials(record)
-        if (process := start_script(directory, job or record.job or record.id)) is not None:
+        self._skip_all_but(0)
+        self._process = start_script(directory, job or record.job or record.id)
+        if self._process is not None:
             print_stderr(
                 f"Restarting {record.command_line}, which continues after step "
                 f"{record.resume_step:,}."
             )
-        return cls(directory, process, offsets)
 
-    @property
-    def skips_output(self) -> bool:
-        """Whether the start of the script's output is not shown."""
-        return any(self._offsets)
+    def close(self) -> None:
+        """Close the files of the output."""
+        if self._output is not None:
+            self._output.close()
 
-    def follow(self, *, uses_stdout: bool = True) -> int:
-        """Copy the script's output until it ends, and return its exit code.
+    def _outputs(self) -> tuple[Path, Path]:
+        return self._directory.outputs
 
-        One Ctrl-C detaches, and a second one soon afterwards interrupts the script instead.
+    def _has_ended(self) -> bool:
+        if self._process is None:
+            return not self._directory.is_running()
+        return self._process.poll() is not None
 
-        Raises:
-            DaemonError: the run was stopped or interrupted.
-        """
-        directory = self._directory
-        targets = (sys.stdout if uses_stdout else sys.stderr).buffer, sys.stderr.buffer
-        with ScriptOutput(directory, self._offsets) as output:
-            while not self._copy_to_end(output, targets):
-                outcome = "Detaching" if self._may_continue() else "Canceling"
-                if awaits_second_ctrl_c(outcome):
-                    self._interrupt()
-                elif self._is_alive():
-                    return self._detach()
-        with contextlib.suppress(DaemonError):  # the next command then sees the run's end
-            client = ControlClient(directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
-            client.send(calls.RefreshRuns())
+    def _follow_to_end(self) -> int:
+        while not self._has_ended():
+            if output := self._open_output():
+                output.copy_to(self._targets)
+            forward_input(self._directory.path)
+            self._report_unanswered()
+            time.sleep(POLL_S)
+        if output := self._open_output():
+            output.copy_rest_to(self._targets)
+        self._release_terminal()
+        self._refresh_daemon()
         return self._exit_code()
 
-    def _is_alive(self) -> bool:
-        if self._process is None:
-            return self._directory.is_running()
-        return self._process.poll() is None
+    def _open_output(self) -> ScriptOutput | None:
+        """Return the output, which is missing until the script's packages are installed."""
+        if self._output is None and all(path.exists() for path in self._outputs()):
+            self._output = ScriptOutput(self._directory, self._offsets)
+        return self._output
 
-    def _copy_to_end(self, output: ScriptOutput, targets: Sequence[BinaryIO]) -> bool:
-        """Copy the output until the script has ended. Return False on Ctrl-C."""
-        try:
-            while self._is_alive():
-                output.copy_to(targets)
-                forward_input(self._directory.path)
-                self._report_unanswered(output)
-                time.sleep(POLL_S)
-            output.copy_rest_to(targets)
-        except KeyboardInterrupt:
-            ignore_duplicate()
-            output.release()
-            return False
-        return True
+    def _refresh_daemon(self) -> None:
+        """Let the user's next command see the run's current state."""
+        with contextlib.suppress(DaemonError):
+            client = ControlClient(self._directory.state_dir, CALL_TIMEOUT_S, starting_s=0)
+            client.send(calls.RefreshRuns())
+
+    def _release_terminal(self) -> None:
+        if self._output is not None:
+            self._output.release()
 
     def _interrupt(self) -> None:
         try:
@@ -117,21 +105,23 @@ class Attachment:
         except OSError as error:
             raise DaemonError(
                 f"the script cannot be interrupted: {error}",
-                hint=f"to end it: greedw stop {self._directory.read().id}",
+                hint=f"to end it: greedw stop {self._name}",
             ) from error
         self._answer_due_s = time.monotonic() + _UNANSWERED_S
-        print_stderr("\nInterrupting the script.")
 
-    def _report_unanswered(self, output: ScriptOutput) -> None:
+    def _report_unanswered(self) -> None:
         if time.monotonic() < self._answer_due_s:
             return
         self._answer_due_s = math.inf
         if self._request.is_open():
-            output.release()
+            self._release_terminal()
             print_stderr(
                 "\nwarning: the interrupt has not reached the script yet. To end the script: "
-                f"greedw stop {self._directory.read().id}"
+                f"greedw stop {self._name}"
             )
+
+    def _ctrl_c_outcome(self) -> str:
+        return super()._ctrl_c_outcome() if self._may_continue() else "Canceling"
 
     def _may_continue(self) -> bool:
         """Return whether the script outlives this command after a single Ctrl-C."""
@@ -161,7 +151,7 @@ class Attachment:
             else "the run has no stored results: start it again with greedw run",
         )
 
-    def _detach(self) -> int:
+    def _detach(self) -> None:
         """Leave the script running if it has a job, and otherwise end it."""
         record = self._directory.read()
         if self._may_continue():
@@ -176,30 +166,3 @@ class Attachment:
             print_stderr(
                 "The script is canceled. If its job had just started, greedw jobs shows it."
             )
-        return Exit.INTERRUPTED
-
-
-def awaits_second_ctrl_c(outcome: str) -> bool:
-    """Announce the outcome of a single Ctrl-C, and return whether a second one follows in time."""
-    try:
-        with contextlib.suppress(OSError):  # the first one may have ended a reader, such as tee
-            print_stderr(
-                f"\n{outcome}. A second Ctrl-C within three seconds interrupts the script instead."
-            )
-        time.sleep(_SECOND_CTRL_C_S)
-    except KeyboardInterrupt:
-        ignore_duplicate()
-        return True
-    return False
-
-
-def ignore_duplicate() -> None:
-    """Let the second signal of one Ctrl-C pass."""
-    handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
-    time.sleep(_DUPLICATE_S)
-    signal.signal(signal.SIGINT, handler)
-
-
-def _offsets(directory: RunDirectory, shown: int) -> tuple[int, int]:
-    out, err = (path.stat().st_size if path.exists() else 0 for path in directory.outputs)
-    return max(out - shown, 0), max(err - shown, 0)

@@ -175,6 +175,10 @@ class ScriptOutput:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the files, and release the terminal."""
         for source in self._sources:
             source.close()
         self.release()

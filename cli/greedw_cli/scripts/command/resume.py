@@ -165,13 +165,15 @@ def resume(
     if directory is not None and not directory.is_running():
         _prepare_restart(client, directory)
     response = _continue_training(client, known, run, directory, request, may_queue=not no_queue)
-    attachment = None if directory is None else Attachment.restart(directory, response.job)
+    attachment = None if directory is None else Attachment(directory, uses_stdout=not as_json)
     if attachment is None:
         print_stderr(f"To complete the script, run on {run.machine}: greedw run --attach {run.id}")
+    else:
+        attachment.restart(response.job)
     if detach:
         print_detached(response, as_json=as_json)
         return
-    code = 0 if attachment is None else attachment.follow(uses_stdout=not as_json)
+    code = 0 if attachment is None else attachment.follow()
     if attachment is None or (as_json and code != Exit.INTERRUPTED):
         known = current_runs(client)
         if (after := known.run_named(run.id)) is None or after.own_steps is None:

@@ -225,7 +225,7 @@ def _start(state_dir: Path, record: RunRecord) -> Attachment:
         if not record.survives_failures:
             raise
         run_unsupervised(state_dir, record, error)
-    return Attachment(created, start_script(created), (0, 0))
+    return Attachment(created, start_script(created))
 
 
 def _refuse_with_on(options: Mapping[str, object]) -> None:
@@ -301,9 +301,10 @@ def _attach(client: ControlClient, state_dir: Path, given: str) -> int:
         )
     state = directory.state() if run is None else run.state
     has_steps = state is RunState.STOPPED and run is not None and not run.needs_job
+    attachment = Attachment(directory)
     if (state is RunState.INTERRUPTED or has_steps) and not directory.is_closed():
-        return Attachment.restart(directory, None if run is None else run.job).follow()
-    attachment = Attachment.to_earlier(directory)
-    if job is not None and attachment.skips_output:
+        attachment.restart(None if run is None else run.job)
+        attachment.note_omission()
+    elif attachment.skip_earlier_output() and job is not None:
         MemberNotices().print_mode(job)
     return attachment.follow()

@@ -1,16 +1,15 @@
 """Shows a whole run's output and waits, and delivers its results."""
 
 import os
-import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
-from greedw_cli.scripts.command.attachment import awaits_second_ctrl_c, ignore_duplicate
 from greedw_cli.scripts.command.background import POLL_S, ScriptOutput
+from greedw_cli.scripts.command.follower import Follower
 from greedw_cli.waiting import WaitLine
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.whole_run_calls import (
@@ -30,32 +29,35 @@ _STATUS_INTERVAL_S: Final = 1.0
 _OUTAGE_S_MAX: Final = 60.0
 """Time for which a command waits for a missing daemon, or a submission for an absent host."""
 
-_EARLIER_BYTES: Final = 2**16
-"""Size of the earlier output that ``--attach`` shows."""
 
-
-class WholeRunFollower:
-    """One command's view of a run. Its methods raise DaemonError."""
+class WholeRunFollower(Follower):
+    """Follows a whole run until its results have arrived."""
 
     def __init__(self, state_dir: Path, run: JobId, *, uses_stdout: bool = True) -> None:
+        super().__init__(run, uses_stdout=uses_stdout)
         self._state_dir = state_dir
         self._id = run
         self._client = ControlClient(state_dir, CALL_TIMEOUT_S, starting_s=0)
-        self._targets = (sys.stdout if uses_stdout else sys.stderr).buffer, sys.stderr.buffer
         self._run = self._read()
         self._files = SentFiles.of(state_dir, self._run)
-        self._offsets = 0, 0
         self._output: ScriptOutput | None = None
-        self._open_files = ExitStack()
         self._wait = WaitLine()
         self._reached_s = self._asked_s = time.monotonic()
         self._refusals_shown = 0
 
-    def skip_earlier_output(self) -> None:
-        """Begin near the end of the output, unless a file or a pipe takes it."""
-        if os.isatty(1):
-            out, err = (max(size_of(path) - _EARLIER_BYTES, 0) for path in self._files.outputs)
-            self._offsets = out, err
+    def skip_earlier_output(self) -> bool:
+        """Like that of other runs. The earlier output includes that of earlier attempts."""
+        attempts = (SentFiles(self._state_dir, self._id, n) for n in range(self._files.number))
+        earlier = [files for files in attempts if all(path.exists() for path in files.outputs)]
+        if super().skip_earlier_output():
+            return True
+        if earlier and os.isatty(1):
+            self.note_omission()
+            return True
+        for files in earlier:
+            with ScriptOutput(files, (0, 0)) as output:
+                output.copy_rest_to(self._targets)
+        return False
 
     def wait_until_accepted(self) -> str:
         """Wait until a host needs nothing more from this machine, and return its name."""
@@ -71,29 +73,23 @@ class WholeRunFollower:
             self._exit_code()
         return self._run.host_name
 
-    def follow(self) -> int:
-        """Copy the output until the results have arrived, and return the command's exit code."""
-        with self._open_files:
-            while True:
-                try:
-                    self._follow_to_end()
-                    return self._exit_code()
-                except KeyboardInterrupt:
-                    ignore_duplicate()
-                finally:
-                    self._release_terminal()
-                if not awaits_second_ctrl_c("Detaching"):
-                    print_stderr(f"The run continues. {self.commands}")
-                    return Exit.INTERRUPTED
-                self._client.send(ChangeWholeRun(self._id, RunAction.INTERRUPT))
-                print_stderr("\nInterrupting the script.")
+    def close(self) -> None:
+        """Close the files of the output."""
+        if self._output is not None:
+            self._output.close()
+        self._output = None
 
-    @property
-    def commands(self) -> str:
-        """The commands for a run that this command no longer follows."""
-        return (
-            f"To see its output: greedw run --attach {self._id}. To end it: greedw stop {self._id}"
-        )
+    def _outputs(self) -> tuple[Path, Path]:
+        return self._files.outputs
+
+    def _has_ended(self) -> bool:
+        return self._read().phase is SentPhase.ENDED
+
+    def _interrupt(self) -> None:
+        self._client.send(ChangeWholeRun(self._id, RunAction.INTERRUPT))
+
+    def _detach(self) -> None:
+        print_stderr(f"The run continues. {self.commands}")
 
     def _read(self) -> SentRun:
         if (run := read_sent_run(self._state_dir, self._id)) is None:
@@ -108,7 +104,7 @@ class WholeRunFollower:
             self._refusals_shown = len(run.refusals)
         return run
 
-    def _follow_to_end(self) -> None:
+    def _follow_to_end(self) -> int:
         while True:
             run = self._update()
             self._copy_output()
@@ -117,7 +113,7 @@ class WholeRunFollower:
                 continue
             if run.phase is SentPhase.ENDED:
                 self._close_output()
-                return
+                return self._exit_code()
             if run.phase is SentPhase.DELIVERING and not self._files.receipt.exists():
                 deliver(self._files, run.order.submission)
                 with suppress(DaemonError):  # the daemon also finds the receipt by itself
@@ -130,7 +126,7 @@ class WholeRunFollower:
             self._wait.close()
             if self._run.order.attempt.number == self._files.number:
                 print_stderr(f"The run {self._id} has started on {self._run.host_name}.")
-            self._output = self._open_files.enter_context(ScriptOutput(self._files, self._offsets))
+            self._output = ScriptOutput(self._files, self._offsets)
         out, err = map(size_of, self._files.outputs)
         if self._output is not None and (out, err) != self._offsets:
             self._wait.close()
@@ -142,8 +138,7 @@ class WholeRunFollower:
         if self._output is not None:
             self._output.copy_rest_to(self._targets)
             self._output.end_line()
-        self._open_files.close()
-        self._output = None
+        self.close()
 
     def _next_attempt(self) -> None:
         self._close_output()
