@@ -51,12 +51,14 @@ class NodeDetails(DaemonStatus, frozen=True, kw_only=True):
     def run_named(self, given: str) -> RunStatus | None:
         """Return the run that an id or a prefix names, also through one of its jobs.
 
-        The result is None unless all matching ids belong to that run.
+        The result is None unless all matching ids belong to that run. Runs that have not trained
+        match a prefix only if nothing else does.
         """
         owners = {job.id: job.run or job.id for job in self.jobs} | {r.id: r.id for r in self.runs}
         named = {run for name, run in owners.items() if name == given} or {
             run for name, run in owners.items() if given and name.startswith(given)
         }
+        named = named - {run.id for run in self.runs if run.has_ended_untrained} or named
         return next((run for run in self.runs if named == {run.id}), None)
 
     def continuation_of(self, given: str) -> JobDetails | None:

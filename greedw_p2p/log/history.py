@@ -204,6 +204,9 @@ class RunSummary(Record, frozen=True):
     own_job: Text | None = None
     """Unless this is None, a restart needs no job. The text is the pending job, if there is one."""
 
+    exit_code: Counter | None = None
+    """None unless the script has ended by itself."""
+
 
 RunSummaries = Annotated[tuple[RunSummary, ...], msgspec.Meta(max_length=JOB_HISTORY_MAX)]
 

@@ -1,6 +1,6 @@
 """The table of ``greedw jobs``. Ids are never truncated, so that they can be copied."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from greedw_cli import formatting
@@ -25,7 +25,8 @@ _DIGEST_CHARS: Final = 10
 def job_lines(jobs: Sequence[JobDetails], runs: Sequence[RunStatus] = ()) -> list[str]:
     """Return the table's lines; each job is followed by its run, metrics, data and messages.
 
-    The queued jobs come last, in their order, followed by the runs that have no job yet.
+    The queued jobs come last, in their order, followed by the runs that have no job yet. A run that
+    has ended without a job precedes the jobs of later runs.
     """
     jobs = sorted(jobs, key=lambda job: job.position or 0)
     rows = [_row(job) for job in jobs]
@@ -39,8 +40,11 @@ def job_lines(jobs: Sequence[JobDetails], runs: Sequence[RunStatus] = ()) -> lis
     }
     lines = [_format(_HEADER, widths)]
     for job, row in zip(jobs, rows, strict=True):
+        run = by_id.get(job.run or job.id)
+        for ended in _ended_before(run, starting):
+            lines += [_format(starting.pop(ended), widths), *_run_lines(ended)]
         lines.append(_format(row, widths))
-        if (run := by_id.get(job.run or job.id)) is not None and run.job == job.id:
+        if run is not None and run.job == job.id:
             lines += _run_lines(run)
         elif run is not None:
             lines.append(f"  its run continues in {run.job}")
@@ -52,6 +56,10 @@ def job_lines(jobs: Sequence[JobDetails], runs: Sequence[RunStatus] = ()) -> lis
     for run, cells in starting.items():
         lines += [_format(cells, widths), *_run_lines(run)]
     return lines
+
+
+def _ended_before(run: RunStatus | None, others: Iterable[RunStatus]) -> list[RunStatus]:
+    return [one for one in others if run and one.has_ended and one.started < run.started]
 
 
 def _run_lines(run: RunStatus) -> list[str]:

@@ -29,7 +29,7 @@ def running_ranks(node: NodeDetails) -> RunStatus | None:
 
 def current_ranks(node: NodeDetails) -> RunStatus | None:
     """Return the run with ranks that is running, or that is known to follow the newest job."""
-    job, last = newest_job(node), node.runs[-1] if node.runs else None
+    job, last = newest_job(node), _newest_with_training(node)
     if last is None or last.ranks is None or (job is not None and not job.state.has_ended):
         return running_ranks(node)
     follows_job = job is None or not last.has_ended or run_of_newest_job(node) is not None
@@ -44,11 +44,10 @@ def without_earlier_jobs(node: NodeDetails) -> NodeDetails:
 
 
 def notable_runs(node: NodeDetails) -> list[RunStatus]:
-    """Return the runs that have not ended, that of the newest job, and a newest without one."""
-    newest = [
-        run_of_newest_job(node),
-        *(run for run in node.runs[-1:] if run.ranks or run.own_steps),
-    ]
+    """Return the runs that have not ended, that of the newest job, and the newest without one."""
+    newest = [run_of_newest_job(node), *(run for run in node.runs[-1:] if run.has_ended_untrained)]
+    if (last := _newest_with_training(node)) is not None and (last.ranks or last.own_steps):
+        newest.append(last)
     ended = [run for run in node.runs if run.has_ended]
     newest += (run for run in ended[-_WHOLE_RUNS_SHOWN:] if run.whole)
     hidden = {run.id for run in _queued_whole_runs(node)[_WHOLE_RUNS_SHOWN:]}
@@ -65,6 +64,10 @@ def more_runs_note(node: NodeDetails) -> str:
 def running_whole_runs(node: NodeDetails) -> list[RunStatus]:
     """Return the whole runs whose commands are running."""
     return [run for run in node.runs if run.whole and run.state is RunState.RUNNING]
+
+
+def _newest_with_training(node: NodeDetails) -> RunStatus | None:
+    return next((run for run in reversed(node.runs) if not run.has_ended_untrained), None)
 
 
 def _queued_whole_runs(node: NodeDetails) -> list[RunStatus]:
@@ -92,21 +95,33 @@ def run_lines(run: RunStatus) -> list[str]:
         state = f"{run.state} on {run.whole.host}" if run.whole.host else run.state
         first = f"{run.command}: {state}, submitted {started} on {run.machine}"
         return [first.replace("\n", "\\n"), *run_note(run).splitlines()]
-    notes = rank_lines(run.ranks) if run.ranks and not run.waits_for else [run_note(run)]
+    notes = [run_note(run)]
+    if run.ranks and not run.waits_for:
+        notes = [_exit_text(run), *rank_lines(run.ranks)]
     lines = f"{run.command}: {run.state}, started {started} on {run.machine}", *notes
     return [line.replace("\n", "\\n") for line in lines if line]
 
 
-def run_note(run: RunStatus) -> str:  # noqa: PLR0911
-    """Return what a run waits for, how to continue it, or its time; may be empty."""
+def run_note(run: RunStatus) -> str:
+    """Return a failure's exit code, and a run's wait, next command or time; may be empty."""
+    separator = "; " if run.whole is None else "\n"
+    return separator.join(filter(None, (_exit_text(run), _state_note(run))))
+
+
+def _exit_text(run: RunStatus) -> str:
+    return f"exit code {run.exit_code}" if run.exit_code else ""
+
+
+def _state_note(run: RunStatus) -> str:  # noqa: PLR0911
     if run.waits_for:
         return f"waits for {run.waits_for}"
     if run.whole is not None:
-        code = f"exit code {run.whole.exit_code}" if run.whole.exit_code else ""
-        resume = f"to start it again: greedw resume {run.id}" * (
-            run.has_ended and not run.is_closed
-        )
-        return "\n".join(filter(None, (code, *run.whole.outcome, resume)))
+        lines = list(run.whole.outcome)
+        if run.has_ended and not run.is_closed:
+            lines.append(f"to start it again: greedw resume {run.id}")
+        return "\n".join(filter(None, lines))
+    if run.has_ended_untrained:
+        return f"to see its output on {run.machine}: greedw run --attach {run.id}"
     if run.is_undistributed:
         return f"greedw cannot distribute its script; the reason is in its output on {run.machine}"
     if run.state is RunState.RUNNING and (own := run.own_steps) is not None:

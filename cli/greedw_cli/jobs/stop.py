@@ -57,6 +57,8 @@ def stop(
         return
     run = _default_run(known) if job is None else known.run_named(job)
     require_one_whole_run(known, job)
+    if run is not None and run.has_ended and run.job is None:
+        raise DaemonError(f"the run {run.id} has already ended")
     if run is not None and run.whole is not None:
         _stop_whole_run(client, run)
     elif run is not None and not run.has_ended and run.is_local and not known.hears_quorum:
@@ -95,8 +97,6 @@ def _default_run(known: NodeDetails) -> RunStatus | None:
 
 
 def _stop_whole_run(client: ControlClient, run: RunStatus) -> None:
-    if run.has_ended:
-        raise DaemonError(f"the run {run.id} has already ended")
     client.send(ChangeWholeRun(run.id, RunAction.STOP))
     with reporting_wait(lambda: f"{_SCRIPT_WAIT}, and then its results come back"):
         after = _await_whole_run(client, run)

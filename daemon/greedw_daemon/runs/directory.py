@@ -104,13 +104,14 @@ class RunDirectory:
         found = {r.id: run for run, r in runs if given in {r.id, r.job}} or {
             r.id: run for run, r in runs if r.id.startswith(given) or r.job.startswith(given)
         }
-        if len(found) > 1:  # a script that has ended without a job has never shown its id
+        if len(found) > 1:  # a failed start must not make the name of a script ambiguous
             found = {r.id: run for run, r in runs if r.id in found and r.job} or found
         if not given or not found:
-            known = ", ".join(record.id for _, record in runs if record.job) or "none"
+            known = ", ".join(record.id for _, record in runs) or "none"
             raise DaemonError(
-                f"no script on this machine has started the job {given}",
-                hint=f"attach on the machine where greedw run was typed. Jobs from here: {known}",
+                f"no script on this machine has the id {given}",
+                hint="attach on the machine where greedw run was typed, which keeps the output of "
+                f"its newest {RUNS_KEPT} runs. Runs from here: {known}",
                 exit_code=Exit.WRONG_USAGE,
             )
         if len(found) > 1:

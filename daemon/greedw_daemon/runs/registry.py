@@ -191,12 +191,15 @@ class RunRegistry:
             unread = set(os.listdir(self._state_dir / DIRECTORY))
         except OSError as error:
             return runs, isinstance(error, FileNotFoundError)
-        for directory, _ in RunDirectory.all(self._state_dir):
+        for directory, earlier in RunDirectory.all(self._state_dir):
             with contextlib.suppress(OSError, MalformedMessageError):  # it is being deleted
                 state, record = directory.state(), directory.read()
                 is_running = state is RunState.RUNNING
                 disk_wait = evict_for_waits(directory.path, self._store) if is_running else ""
-                if record.id:
+                # A new run would seem to have died until its command has taken the lock. Only a
+                # record that is older than ``state`` shows that it had not been launched by then.
+                is_new = state is RunState.INTERRUPTED and not (earlier.interpreter or earlier.job)
+                if record.id and not is_new:
                     runs[record.id] = RunSummary(
                         record.id,
                         self._me.node,
@@ -214,6 +217,7 @@ class RunRegistry:
                         ranks=record.rank_status,
                         own_steps=record.own_steps,
                         own_job=record.own_job,
+                        exit_code=record.exit_code,
                     )
                 unread.discard(directory.path.name)
         return runs, not unread

@@ -113,6 +113,18 @@ class RunStatus(msgspec.Struct, frozen=True):
     whole: WholeRunDetails | None = None
     """If this is set, ``machine`` has only submitted the run."""
 
+    exit_code: int | None = None
+    """The command's exit code; None while it runs, and if it was stopped or is lost."""
+
+    def __post_init__(self) -> None:
+        if self.whole is not None:  # daemons of 0.7.0 report the code only there
+            msgspec.structs.force_setattr(self, "exit_code", self.whole.exit_code)
+
+    @property
+    def has_ended_untrained(self) -> bool:
+        """Whether a plain run has ended for good without a job and without steps of its own."""
+        return self.is_closed and not (self.job or self.own_steps or self.ranks or self.whole)
+
     @property
     def is_undistributed(self) -> bool:
         """Whether the script trains as under python, without a job or a saved state."""
@@ -127,7 +139,7 @@ class RunStatus(msgspec.Struct, frozen=True):
 def run_statuses(
     runs: Collection[RunSummary], jobs: Sequence[JobStatus], me: NodeId, peers: Collection[NodeId]
 ) -> list[RunStatus]:
-    """Describe the runs, oldest first, except those that are closed and have not trained.
+    """Describe the runs, oldest first.
 
     ``jobs`` are status entries, in which ended jobs are in order. ``peers`` are connected.
     """
@@ -142,8 +154,6 @@ def run_statuses(
         # A restarted node may know only a job that an earlier stop has ended.
         if job is not None and run.job not in known and not (_is_active(job) or run.is_closed):
             job = None
-        if job is None and run.is_closed and run.own_steps is None:
-            continue
         state, is_local, waits_for = _state_of(run, job), run.origin == me, ""
         needs_job = job is None or (
             not (_is_active(job) or job.state is JobStage.FINISHED)
@@ -167,7 +177,9 @@ def run_statuses(
             None if run.own_steps is None else OwnProgress(*msgspec.structs.astuple(run.own_steps))
         )
         details = waits_for, run.is_closed, needs_job, timing
-        statuses.append(RunStatus(*identity, job_id, *details, own_steps=own))
+        statuses.append(
+            RunStatus(*identity, job_id, *details, own_steps=own, exit_code=run.exit_code)
+        )
     return statuses
 
 
@@ -183,7 +195,10 @@ def _rank_run_status(
         if run.origin != me and run.origin not in peers:
             waits_for = f"{run.machine}, which is not connected"
     identity = run.id, state, run.command, run.machine, run.origin == me, run.started_s
-    return RunStatus(*identity, None, waits_for, run.is_closed, ranks=RankDetails.of(ranks))
+    details = waits_for, run.is_closed
+    return RunStatus(
+        *identity, None, *details, ranks=RankDetails.of(ranks), exit_code=run.exit_code
+    )
 
 
 def _is_active(job: JobStatus) -> bool:
@@ -204,8 +219,10 @@ def _running_state_of(run: RunSummary, job: JobStatus | None) -> RunState:
 def _state_of(run: RunSummary, job: JobStatus | None) -> RunState:
     if run.state is RunState.RUNNING:
         return _running_state_of(run, job)
+    if run.is_closed and run.state is RunState.INTERRUPTED:
+        return RunState.STOPPED if run.job or run.own_steps else RunState.FAILED
     if run.is_closed:
-        return RunState.STOPPED if run.state is RunState.INTERRUPTED else run.state
+        return run.state
     # Another machine may have resumed the training, or the job has outlived a stop.
     if job is not None and (
         _is_active(job) or (job.id != run.job and job.state is JobStage.FINISHED)

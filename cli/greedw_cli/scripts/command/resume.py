@@ -209,7 +209,8 @@ def _prepare_restart(client: ControlClient, directory: RunDirectory) -> None:
 
 def _newest_run(known: NodeDetails, state_dir: Path) -> RunStatus | None:
     """Return the newest run if it has trained last by itself, and otherwise the newest job's."""
-    run = next((one for one in reversed(known.runs) if one.is_local or not one.whole), None)
+    trained = (one for one in reversed(known.runs) if not one.has_ended_untrained)
+    run = next((one for one in trained if one.is_local or not one.whole), None)
     if (
         run is not None
         and (run.own_steps or run.whole)

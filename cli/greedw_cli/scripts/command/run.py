@@ -41,8 +41,9 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.runs.run_events import ScriptExited
 from greedw_daemon.whole_runs.directories import RUN_MARK, sent_run_ids
-from greedw_p2p.errors import DaemonError, Exit, StateDirError
+from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.log.history import RunState
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 
@@ -225,7 +226,11 @@ def _start(state_dir: Path, record: RunRecord) -> Attachment:
         if not record.survives_failures:
             raise
         run_unsupervised(state_dir, record, error)
-    return Attachment(created, start_script(created))
+    try:
+        return Attachment(created, start_script(created))
+    except GreedwError:  # for example, its declaration of packages is invalid
+        created.record_when_possible(ScriptExited(int(Exit.FAILED), has_failed=True))
+        raise
 
 
 def _refuse_with_on(options: Mapping[str, object]) -> None:

@@ -117,11 +117,13 @@ class _Supervisor:
             code = int(Exit.FAILED)
         outcome = self._execution.outcome()
         is_killed = outcome == 0 or (status < 0 and outcome is None) or status == -signal.SIGKILL
-        if self._is_undistributed():  # no restart could continue it
+        if self._is_undistributed() or (code and self._is_untrained()):  # no restart can follow
             is_killed = False
         if self._child.is_interrupted and (code <= Exit.INTERRUPTED):
             is_killed = False  # the signal or the script's handler has ended it
         if not (is_killed or self._child.is_terminated or self._directory.is_stopped):
+            if status < 0 and not self._child.is_interrupted:  # a shell would report it too
+                print_stderr(f"The script was ended by a signal: {signal.strsignal(-status)}.")
             self._end_run(code, outcome or TrainingOutcome(0))
         return code
 
@@ -134,6 +136,10 @@ class _Supervisor:
 
     def _is_undistributed(self) -> bool:
         return self._execution.is_marked("undistributed") and not self._directory.read().job
+
+    def _is_untrained(self) -> bool:
+        record = self._directory.read()
+        return not (record.job or record.request or self.needs_restart)
 
     def _end_run(self, code: int, outcome: TrainingOutcome) -> None:
         """Record the run's end, unless the run and its job are to stay as they are."""
