@@ -149,7 +149,7 @@ def test_omitted_files_are_listed_and_a_large_project_is_refused(office):
         ("--on desk --without desk train.py", 2, "both name desk"),
         ("--on desk --ranks 2 train.py", 2, "does not apply with --on"),
         ("--on desk --together train.py", 2, "does not apply with --on"),
-        ("--detach train.py", 2, "applies only with --on"),
+        ("--detach trian.py", 2, "trian.py is not a file"),
     ],
 )
 def test_mistake_is_explained(office, words, code, text):

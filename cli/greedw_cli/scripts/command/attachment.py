@@ -15,10 +15,11 @@ from greedw_cli.scripts.command.background import POLL_S, ScriptOutput, start_sc
 from greedw_cli.scripts.command.follower import Follower
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.script_input import forward_input
+from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.errors import DaemonError
+from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import UNCOUNTED_STEPS
 
 _UNANSWERED_S: Final = 10.0
@@ -41,7 +42,7 @@ class Attachment(Follower):
         self._answer_due_s = math.inf
         self._output: ScriptOutput | None = None
 
-    def restart(self, job: str | None) -> None:
+    def restart(self, job: str | None, *, is_detached: bool = False) -> None:
         """Start the script again unless it is running, and skip its earlier output.
 
         ``job`` is the run's newest job.
@@ -50,17 +51,42 @@ class Attachment(Follower):
         if not directory.is_running():
             require_credentials(record)
         self._skip_all_but(0)
-        self._process = start_script(directory, job or record.job or record.id)
+        self._process = start_script(
+            directory, job or record.job or record.id, is_detached=is_detached
+        )
         if self._process is not None:
             print_stderr(
                 f"Restarting {record.command_line}, which continues after step "
                 f"{record.resume_step:,}."
             )
 
+    def wait_until_accepted(self) -> int:
+        """Wait until a new run has started or is queued, and return 0.
+
+        If the daemon refuses the run's ranks, show that error instead, and return its exit code.
+        """
+        try:
+            with reporting_wait(lambda: "the daemon must accept the run and its files"):
+                while not (is_accepted := self._is_accepted()) and not self._has_ended():
+                    time.sleep(POLL_S)
+        except KeyboardInterrupt:
+            print_stderr(f"\nThe run continues. {self.commands}")
+            raise
+        if not (is_accepted or self._is_accepted()):  # a short run may have ended meanwhile
+            return self.follow()
+        self._refresh_daemon()
+        print_stderr(f"The run is in the background. {self.commands}")
+        return Exit.DONE
+
     def close(self) -> None:
         """Close the files of the output."""
         if self._output is not None:
             self._output.close()
+
+    def _is_accepted(self) -> bool:
+        """A plain run needs no acceptance, because its script starts without the cluster."""
+        record = self._directory.read()
+        return record.ranks is None or record.rank_status is not None or bool(record.waits_for)
 
     def _outputs(self) -> tuple[Path, Path]:
         return self._directory.outputs

@@ -40,10 +40,13 @@ _READ_BYTES: Final = 2**20
 _MESSAGE_BYTES: Final = 4096
 
 
-def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[bytes] | None:
+def start_script(
+    directory: RunDirectory, job: str = "", *, is_detached: bool = False
+) -> subprocess.Popen[bytes] | None:
     """Start the script in its own session. Return None if it is running already.
 
-    ``job`` is the job that a restarted script follows.
+    ``job`` is the job that a restarted script follows. A script that ``is_detached`` does not get
+    this command's input, which belongs to the shell again when the command has returned.
     """
     if (lock := directory.lock()) is None:
         return None
@@ -65,6 +68,7 @@ def start_script(directory: RunDirectory, job: str = "") -> subprocess.Popen[byt
                 outliving_logout(command),
                 cwd=record.directory,
                 env=with_gpus(_environment(record), directory.state_dir, record),
+                stdin=subprocess.DEVNULL if is_detached else None,
                 stdout=stdout,
                 stderr=messages,
                 pass_fds=(lock,),

@@ -169,7 +169,7 @@ def resume(
     if attachment is None:
         print_stderr(f"To complete the script, run on {run.machine}: greedw run --attach {run.id}")
     else:
-        attachment.restart(response.job)
+        attachment.restart(response.job, is_detached=detach)
     if detach:
         print_detached(response, as_json=as_json)
         return

@@ -6,7 +6,6 @@
 import json
 import os
 import secrets
-import shlex
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,43 +13,32 @@ from typing import Annotated, Final, cast
 
 import typer
 
-from greedw_cli import formatting
-from greedw_cli.daemon import StateDir, chosen_state_dir, connect, member_status
+from greedw_cli.console import print_line
+from greedw_cli.daemon import StateDir, chosen_state_dir, connect
 from greedw_cli.jobs.job_choice import current_runs, require_one_whole_run
 from greedw_cli.jobs.member_notices import MemberNotices
 from greedw_cli.jobs.option_flags import FLAGS, Value, with_job_options
 from greedw_cli.jobs.program_start import Extra, Variables
-from greedw_cli.observation.status import health_of
 from greedw_cli.scripts.command.attachment import Attachment
-from greedw_cli.scripts.command.background import POLL_S, start_script
 from greedw_cli.scripts.command.rank_options import MaxRestarts, MinRanks, Ranks, rank_launch
-from greedw_cli.scripts.command.unsupervised import (
-    require_room_for_run,
-    require_separate_project,
-    run_unsupervised,
-)
+from greedw_cli.scripts.command.start import start_run
 from greedw_cli.scripts.command.whole.commands import attach_whole, run_whole
 from greedw_cli.scripts.command.whole.packing import WholeRunOptions
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.setup.local_daemon import is_running
 from greedw_cli.slurm.allocation import JOB_VARIABLE, Task, run_with_srun
 from greedw_cli.slurm.tasks import run_task
-from greedw_cli.status_details import unavailable_members
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
-from greedw_daemon.runs.run_events import ScriptExited
 from greedw_daemon.whole_runs.directories import RUN_MARK, sent_run_ids
-from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
+from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 
 _WHOLE_PANEL: Final = "Any script, on one machine"
-
-_QUORUM_WAIT_S: Final = 5.0
-"""Time that a machine gets to reach the other members after it has started or woken up."""
 
 
 @with_job_options(after="keep_every", for_script=True)
@@ -87,8 +75,7 @@ def run(
         bool,
         typer.Option(
             "--detach",
-            rich_help_panel=_WHOLE_PANEL,
-            help="With --on: print the run's id, and return once a machine has the run.",
+            help="Print the run's id, and return once the run has started or is queued.",
         ),
     ] = False,
     ranks: Ranks = None,
@@ -100,8 +87,8 @@ def run(
             metavar="RUN",
             show_default=False,
             help=(
-                "Show the output of an earlier run, given its id or a prefix. If its script has "
-                "died, restart the script as it was submitted."
+                "Show the output of an earlier run, given its id or a prefix. A file or a pipe "
+                "gets all of it. If its script has died, restart the script as it was submitted."
             ),
         ),
     ] = None,
@@ -180,8 +167,6 @@ def run(
         whole = WholeRunOptions(on, without, extra or (), variables or (), max_restarts, detach)
         client = connect(context, state_dir)
         raise typer.Exit(run_whole(client, directory, words, _interpreter(directory), whole))
-    if detach:
-        raise typer.BadParameter("applies only with --on", param_hint="--detach")
     launch = rank_launch(words, *rank_flags, checked | own)
     resolved = _resolve(launch.words, directory)
     record = RunRecord(
@@ -202,35 +187,21 @@ def run(
     if in_slurm:
         task = Task.from_environment()
         if (task is not None and task.tasks > 1) or not is_running(directory):
+            if detach:
+                rule = "does not apply in a Slurm job, whose cluster ends with this command"
+                raise typer.BadParameter(rule, param_hint="--detach")
             raise typer.Exit(run_task(task or run_with_srun(), record, resume=resume))
     if resume:
         raise typer.BadParameter("applies only to Slurm jobs; see --attach", param_hint="--resume")
-    if record.survives_failures:
-        member_status(connect(context, state_dir))  # a missing daemon or cluster stays an error
-    else:
-        _require_quorum(connect(context, state_dir), record)
-    raise typer.Exit(_start(directory, record).follow())
+    attachment = start_run(connect(context, state_dir), directory, record, is_detached=detach)
+    if not detach:
+        raise typer.Exit(attachment.follow())
+    if code := attachment.wait_until_accepted():
+        raise typer.Exit(code)
+    print_line(record.id)
 
 
 run.context_settings = {"allow_interspersed_args": False}  # type: ignore[attr-defined]
-
-
-def _start(state_dir: Path, record: RunRecord) -> Attachment:
-    try:
-        if record.ranks is None:
-            require_separate_project(state_dir, record)
-        if record.survives_failures:
-            require_room_for_run(state_dir)
-        created = RunDirectory.create(state_dir, record)
-    except StateDirError as error:
-        if not record.survives_failures:
-            raise
-        run_unsupervised(state_dir, record, error)
-    try:
-        return Attachment(created, start_script(created))
-    except GreedwError:  # for example, its declaration of packages is invalid
-        created.record_when_possible(ScriptExited(int(Exit.FAILED), has_failed=True))
-        raise
 
 
 def _refuse_with_on(options: Mapping[str, object]) -> None:
@@ -251,29 +222,6 @@ def _resolve(words: list[str], state_dir: Path) -> UserCommand:
         return UserCommand.resolve(words, interpreter)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="COMMAND") from error
-
-
-def _local_command(record: RunRecord) -> str:
-    command = UserCommand.of(record)
-    if command.file.endswith(f"{NOTEBOOK_SUFFIX}.py"):
-        return shlex.join(command.argv("python"))
-    prefix = "python " if record.python_arguments == record.command else ""
-    return prefix + record.command_line
-
-
-def _require_quorum(client: ControlClient, record: RunRecord) -> None:
-    """Raise DaemonError if the cluster cannot start a job, before the script spends time."""
-    deadline_s = time.monotonic() + _QUORUM_WAIT_S
-    while health_of(node := member_status(client)) == "frozen":
-        if time.monotonic() > deadline_s:
-            absent = [m.name for m in unavailable_members(node.members) if m.name != node.name]
-            names = formatting.listing(absent or ["the other machines"])
-            raise DaemonError(
-                f"the cluster has no quorum without {names}, so it cannot start a job",
-                hint="Start or reconnect the other machines; greedw status has the details.\n"
-                f"To train on this machine alone: {_local_command(record)}",
-            )
-        time.sleep(POLL_S)
 
 
 def _attach(client: ControlClient, state_dir: Path, given: str) -> int:

@@ -42,6 +42,7 @@ from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.tracer_pipe import end_tracing
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.cgroup_limits import processors
@@ -94,9 +95,7 @@ class _Supervisor:
             self._tracer = RestartTracer(hooked, self._command.words, has_saved_step=has_saved_step)
         enter_tracing = None if self._tracer is None else self._tracer.enter
         self._child = CommandProcess(directory, environment, enter_tracing)
-        # The parent is the user's ``greedw`` command, unless that has ended already.
-        launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
-        self._start = max(launch_s - waited_s, 0.0), time.monotonic()
+        self._start = max(_launch_s(record) - waited_s, 0.0), time.monotonic()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
     def run(self) -> int:
@@ -253,6 +252,12 @@ class _Supervisor:
             names = format_names(sorted(map(os.path.relpath, changed)))
             print_stderr(f"note: the script uses the submitted version of {names}")
         return changed
+
+
+def _launch_s(record: RunRecord) -> float:
+    """Return the age of the user's ``greedw`` command, which is the parent until it detaches."""
+    parent_s, run_s = process_age_s(os.getppid()), time.time() - record.started_s
+    return parent_s if parent_s < run_s + _LAUNCH_S_MAX else run_s
 
 
 def _descendants(process: int) -> list[psutil.Process]:

@@ -1,0 +1,84 @@
+"""Starts a new plain run, or a new run with ranks."""
+
+import shlex
+import time
+from pathlib import Path
+from typing import Final
+
+from greedw_cli import formatting
+from greedw_cli.daemon import member_status
+from greedw_cli.observation.status import health_of
+from greedw_cli.scripts.command.attachment import Attachment
+from greedw_cli.scripts.command.background import POLL_S, start_script
+from greedw_cli.scripts.command.unsupervised import (
+    require_room_for_run,
+    require_separate_project,
+    run_unsupervised,
+)
+from greedw_cli.scripts.user_command import UserCommand
+from greedw_cli.status_details import unavailable_members
+from greedw_daemon.control.client import ControlClient
+from greedw_daemon.jobs.submissions import resolve_excluded_nodes
+from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.runs.run_events import ScriptExited
+from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
+from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
+
+_QUORUM_WAIT_S: Final = 5.0
+"""Time that a machine gets to reach the other members after it has started or woken up."""
+
+
+def start_run(
+    client: ControlClient,
+    state_dir: Path,
+    record: RunRecord,
+    *,
+    is_detached: bool,
+    uses_stdout: bool = True,
+) -> Attachment:
+    """Check the cluster, and start a run's script; raises GreedwError."""
+    members = member_status(client).members  # a missing daemon or cluster is always an error
+    if not record.survives_failures:
+        _require_quorum(client, record)
+    if is_detached:  # the script would report a wrong name only after its set-up
+        resolve_excluded_nodes(record.job_options.get("without", ()), (), members, None)
+    try:
+        if record.ranks is None:
+            require_separate_project(state_dir, record)
+        if record.survives_failures:
+            require_room_for_run(state_dir)
+        created = RunDirectory.create(state_dir, record)
+    except StateDirError as error:
+        if is_detached or not record.survives_failures:
+            raise
+        run_unsupervised(state_dir, record, error)
+    try:
+        process = start_script(created, is_detached=is_detached)
+    except GreedwError:  # for example, its declaration of packages is invalid
+        created.record_when_possible(ScriptExited(int(Exit.FAILED), has_failed=True))
+        raise
+    return Attachment(created, process, uses_stdout=uses_stdout and not is_detached)
+
+
+def _local_command(record: RunRecord) -> str:
+    command = UserCommand.of(record)
+    if command.file.endswith(f"{NOTEBOOK_SUFFIX}.py"):
+        return shlex.join(command.argv("python"))
+    prefix = "python " if record.python_arguments == record.command else ""
+    return prefix + record.command_line
+
+
+def _require_quorum(client: ControlClient, record: RunRecord) -> None:
+    """Raise DaemonError if the cluster cannot start a job, before the script spends time."""
+    deadline_s = time.monotonic() + _QUORUM_WAIT_S
+    while health_of(node := member_status(client)) == "frozen":
+        if time.monotonic() > deadline_s:
+            absent = [m.name for m in unavailable_members(node.members) if m.name != node.name]
+            names = formatting.listing(absent or ["the other machines"])
+            raise DaemonError(
+                f"the cluster has no quorum without {names}, so it cannot start a job",
+                hint="Start or reconnect the other machines; greedw status has the details.\n"
+                f"To train on this machine alone: {_local_command(record)}",
+            )
+        time.sleep(POLL_S)
