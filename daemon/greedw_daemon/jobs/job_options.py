@@ -158,6 +158,11 @@ class JobOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
             "Exclude a machine from this job; may be repeated.",
             metavar="NODE",
             for_scripts=True,
+            script_help=(
+                "Exclude a machine from the job, from --ranks or from --on any; may be repeated. "
+                "Without --ranks and --on, a script that cannot be distributed is then an error, "
+                "and the script does not continue alone after a failure."
+            ),
             example='machine names: ["lab-2"]',
         ),
     ] = ()
