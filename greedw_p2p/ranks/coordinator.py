@@ -144,7 +144,8 @@ class Coordinator:
         self._measure()
         self._dismiss(tuple(self.silences))
         self.has_ended = True
-        self._publish_status()
+        if self._status is not None:  # the first status means that the run is accepted
+            self._publish_status()
         self._out.append(fx.RunEnded(self.launch.run, failure))
 
     # -- the start --------------------------------------------------------------------------------
