@@ -157,7 +157,7 @@ def test_detached_run_leaves_the_cluster_free_and_is_never_repeated(command, sta
         Path("end").touch()
 
     assert command("run", "--attach", run).code == 3
-    assert "it cannot distribute that script" in command("resume", run).err
+    assert "it cannot distribute that script" in command("resume").err
     again = command("run", "--attach", run)
     assert (again.code, again.out.count("hooks")) == (3, 1), again
 
