@@ -2,12 +2,14 @@
 
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from greedw_cli.jobs.run_text import queue_note, run_lines
+from greedw_cli.jobs.job_table import job_lines
+from greedw_cli.jobs.run_text import notable_runs, queue_note, run_lines
 from greedw_cli.status_details import NodeDetails
-from greedw_daemon.runs.status import run_statuses
+from greedw_daemon.runs.status import RunStatus, run_statuses
 from greedw_p2p.log.history import OwnSteps, RunState
 from tests.support.daemon.history_records import NODE, RUN
 from tests.support.statuses import job_with, status_with
@@ -65,3 +67,35 @@ def test_queued_jobs_name_the_script_that_trains_alone_ahead_of_them():
     assert runs[1].waits_for == "a (train.py), which is ahead of it in the queue"
     node = SimpleNamespace(runs=runs[:2], run_named=lambda _: None)
     assert queue_note(node, "program") == "It waits for a (train.py) on laptop."
+
+
+def untrained(name, started_s, state=RunState.FAILED):
+    return replace(RUN, id=name, started_s=started_s, state=state, is_closed=True, exit_code=3)
+
+
+def node_with(runs, jobs=()):
+    node = NodeDetails.of(status_with(jobs=jobs))
+    return replace(node, runs=tuple(run_statuses(runs, node.jobs, NODE, ())))
+
+
+def test_run_that_has_not_trained_is_listed_in_order_and_makes_no_prefix_ambiguous():
+    trained = replace(RUN, id="train-b", job="train-b", started_s=2, state=RunState.STOPPED)
+    job = {"id": "train-b", "run": "train-b", "state": "stopped"}
+    node = node_with([untrained("train-a", 1), trained, untrained("train-c", 3)], [job])
+
+    rows = [line.split()[0] for line in job_lines(node.jobs, node.runs) if line[0] != " "]
+
+    assert rows == ["job", "train-a", "train-b", "train-c"]
+    assert [run.id for run in notable_runs(node)] == ["train-b", "train-c"]
+    assert (node.run_named("train").id, node.run_named("train-c").exit_code) == ("train-b", 3)
+
+
+def test_run_that_has_died_before_its_training_has_failed():
+    (run,) = node_with([untrained("a", 1, RunState.INTERRUPTED)]).runs
+    assert (run.state, run.can_only_repeat) == ("failed", True)
+
+
+def test_whole_run_of_an_older_daemon_has_its_exit_code():
+    fields = {"id": "a", "state": "failed", "command": "", "machine": "", "is_local": True}
+    fields |= {"started": 0, "whole": {"host": "desk", "exit_code": 3}}
+    assert msgspec.convert(fields, RunStatus).exit_code == 3
