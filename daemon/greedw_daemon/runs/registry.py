@@ -17,6 +17,7 @@ from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
 from greedw_daemon.runs.disk_waits import evict_for_waits
 from greedw_daemon.runs.run_times import read_times
 from greedw_daemon.runs.status import RunStatus, run_statuses
+from greedw_daemon.runs.termination import STOP_S_MAX
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
@@ -34,7 +35,9 @@ _SCAN_TICKS: Final = 4
 _REQUEST_TICKS: Final = 20
 """Interval of history requests. A suspended machine can miss jobs without losing a connection."""
 
-_STOP_TIMEOUT_S: Final = 30.0
+_STOP_TIMEOUT_S: Final = STOP_S_MAX + 5.0
+"""Time for a peer to end a script, and to report that."""
+
 _POLL_S: Final = 0.05
 
 UNREAD_STATES_KEPT: Final = 2
@@ -188,12 +191,15 @@ class RunRegistry:
             unread = set(os.listdir(self._state_dir / DIRECTORY))
         except OSError as error:
             return runs, isinstance(error, FileNotFoundError)
-        for directory, _ in RunDirectory.all(self._state_dir):
+        for directory, earlier in RunDirectory.all(self._state_dir):
             with contextlib.suppress(OSError, MalformedMessageError):  # it is being deleted
                 state, record = directory.state(), directory.read()
                 is_running = state is RunState.RUNNING
                 disk_wait = evict_for_waits(directory.path, self._store) if is_running else ""
-                if record.id:
+                # A new run would seem to have died until its command has taken the lock. Only a
+                # record that is older than ``state`` shows that it had not been launched by then.
+                is_new = state is RunState.INTERRUPTED and not (earlier.interpreter or earlier.job)
+                if record.id and not is_new:
                     runs[record.id] = RunSummary(
                         record.id,
                         self._me.node,
@@ -211,6 +217,7 @@ class RunRegistry:
                         ranks=record.rank_status,
                         own_steps=record.own_steps,
                         own_job=record.own_job,
+                        exit_code=record.exit_code,
                     )
                 unread.discard(directory.path.name)
         return runs, not unread

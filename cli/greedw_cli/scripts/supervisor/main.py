@@ -42,6 +42,7 @@ from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
+from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.tracer_pipe import end_tracing
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.cgroup_limits import processors
@@ -94,9 +95,7 @@ class _Supervisor:
             self._tracer = RestartTracer(hooked, self._command.words, has_saved_step=has_saved_step)
         enter_tracing = None if self._tracer is None else self._tracer.enter
         self._child = CommandProcess(directory, environment, enter_tracing)
-        # The parent is the user's ``greedw`` command, unless that has ended already.
-        launch_s = min(process_age_s(os.getppid()), time.time() - record.started_s + _LAUNCH_S_MAX)
-        self._start = max(launch_s - waited_s, 0.0), time.monotonic()
+        self._start = max(_launch_s(record) - waited_s, 0.0), time.monotonic()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
 
     def run(self) -> int:
@@ -117,11 +116,13 @@ class _Supervisor:
             code = int(Exit.FAILED)
         outcome = self._execution.outcome()
         is_killed = outcome == 0 or (status < 0 and outcome is None) or status == -signal.SIGKILL
-        if self._is_undistributed():  # no restart could continue it
+        if self._is_undistributed() or (code and self._is_untrained()):  # no restart can follow
             is_killed = False
         if self._child.is_interrupted and (code <= Exit.INTERRUPTED):
             is_killed = False  # the signal or the script's handler has ended it
         if not (is_killed or self._child.is_terminated or self._directory.is_stopped):
+            if status < 0 and not self._child.is_interrupted:  # a shell would report it too
+                print_stderr(f"The script was ended by a signal: {signal.strsignal(-status)}.")
             self._end_run(code, outcome or TrainingOutcome(0))
         return code
 
@@ -134,6 +135,10 @@ class _Supervisor:
 
     def _is_undistributed(self) -> bool:
         return self._execution.is_marked("undistributed") and not self._directory.read().job
+
+    def _is_untrained(self) -> bool:
+        record = self._directory.read()
+        return not (record.job or record.request or self.needs_restart)
 
     def _end_run(self, code: int, outcome: TrainingOutcome) -> None:
         """Record the run's end, unless the run and its job are to stay as they are."""
@@ -193,12 +198,7 @@ class _Supervisor:
     def _terminate(self) -> None:
         """End the command without ending the job: the machine may be shutting down."""
         self._execution.mark("terminated")
-        training = self._execution.training_process()
-        # The training process ends its own children. A loader reports a killed worker as an error.
-        processes = {one.pid for one in _descendants(os.getpid())}
-        if training is not None:
-            processes = (processes | {training}) - {one.pid for one in _descendants(training)}
-        self._child.terminate(processes)
+        self._child.terminate().finish()
 
     def _watch_setup(self) -> None:
         """Pass imports to the workers and look for unhooked processes, until the training call."""
@@ -252,6 +252,12 @@ class _Supervisor:
             names = format_names(sorted(map(os.path.relpath, changed)))
             print_stderr(f"note: the script uses the submitted version of {names}")
         return changed
+
+
+def _launch_s(record: RunRecord) -> float:
+    """Return the age of the user's ``greedw`` command, which is the parent until it detaches."""
+    parent_s, run_s = process_age_s(os.getppid()), time.time() - record.started_s
+    return parent_s if parent_s < run_s + _LAUNCH_S_MAX else run_s
 
 
 def _descendants(process: int) -> list[psutil.Process]:
