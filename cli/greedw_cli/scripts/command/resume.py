@@ -211,6 +211,12 @@ def _repeat(
 
     That needs a new run, because all members have released the closed run's results for good.
     """
+    if not os.path.isdir(earlier.directory):
+        raise DaemonError(
+            f"the directory of {earlier.id} no longer exists: {os.fsdecode(earlier.directory)}",
+            hint="start it again with greedw run, in the project's new place",
+            exit_code=Exit.WRONG_USAGE,
+        )
     require_credentials(earlier)
     record = earlier.repeated(new_job_id(earlier.id.rpartition("-")[0]), int(time.time()))
     print_stderr(
