@@ -252,8 +252,7 @@ def test_jobs_and_ranks_share_the_queue_and_stop_ends_all_ranks(greedw, start_gr
     stopped = greedw("stop", *at_c, limit_s=WAIT_S)
     second.proceed()
 
-    expected = r"The run (plain-sums-\w+) is stopped. To start it again: greedw resume \1\n"
-    assert re.fullmatch(expected, stopped.out), stopped
+    assert re.fullmatch(r"The run plain-sums-\w+ is stopped.\n", stopped.out), stopped
     assert trio.first.newest_job()["state"] == "finished"
     assert not any(rank.is_running() for rank in ranks)
     assert "3 ranks on b, a and c" in second.output

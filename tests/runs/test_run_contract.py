@@ -167,10 +167,7 @@ def test_terminal_gets_the_end_of_the_output_and_detaches_on_one_ctrl_c(runs):
 
 
 @pytest.mark.parametrize("start", ["script", "shell", "child", "loader"])
-def test_stop_waits_while_the_script_saves(runs, start, request):
-    if (runs.kind, start) == ("whole", "loader"):
-        reason = "a host sends SIGTERM to the loader's workers, and PyTorch raises in the handler"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_stop_waits_while_the_script_saves(runs, start):
     code = f"{LOADER if start == 'loader' else ''}{SAVING}gate('training')"
     launcher = ("sh", "-c", 'python "$0" "$1"; touch continued') if start == "shell" else ()
     run = runs.detach(CHILD.format(code=code) if start == "child" else code, *launcher)
@@ -250,9 +247,8 @@ def test_detach_returns_while_the_run_is_queued(runs):
     assert (done.code, done.out) == (4, "started\n")
 
 
-def test_detached_run_survives_its_terminal_and_resumes_after_a_stop(runs):
-    code = "print('start', Path('log').exists(), flush=True); write('log', ''); gate('end')"
-    code += "; sys.exit(5)"
+def test_detached_run_survives_its_terminal_until_a_stop(runs):
+    code = "print('start', flush=True); gate('end')"
     with runs.on_terminal("run", *runs.options, "--detach", "train.py", code) as (command, show):
         run = show("greedw stop ").partition("--attach ")[2].partition(".")[0]
         assert command.wait(WAIT_S) == 0
@@ -260,16 +256,9 @@ def test_detached_run_survives_its_terminal_and_resumes_after_a_stop(runs):
             os.killpg(command.pid, signal.SIGHUP)
     runs.office.reach("end")
 
-    stopped = runs.office.greedw("stop", run)
-    assert (stopped.code, f"greedw resume {run}" in stopped.out) == (0, True), stopped
-    assert (runs.attach(run).code, runs.listed(run)["exit_code"]) == (1, None)
-
-    runs.office.open("end")
-    resumed = runs.office.greedw("resume", run, "--detach")
-    done = runs.attach(resumed.out.strip())
-    assert (done.code, done.out.splitlines()[-1]) == (5, "start True"), done
-    # A whole run keeps its id, and so its earlier output.
-    assert ("start False" in done.out) == (runs.kind == "whole")
+    assert runs.office.greedw("stop", run).code == 0
+    done = runs.attach(run)
+    assert (done.code, done.out, runs.listed(run)["exit_code"]) == (1, "start\n", None), done
 
 
 @pytest.mark.parametrize(

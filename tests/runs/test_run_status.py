@@ -92,7 +92,7 @@ def test_run_that_has_not_trained_is_listed_in_order_and_makes_no_prefix_ambiguo
 
 def test_run_that_has_died_before_its_training_has_failed():
     (run,) = node_with([untrained("a", 1, RunState.INTERRUPTED)]).runs
-    assert (run.state, run.can_only_repeat) == ("failed", True)
+    assert run.state == "failed"
 
 
 def test_whole_run_of_an_older_daemon_has_its_exit_code():

@@ -135,7 +135,7 @@ def test_option_that_needs_a_job_makes_the_obstacle_an_error(command, option, ar
 
 
 @pytest.mark.usefixtures("fork_scripts")
-def test_detached_run_frees_the_cluster_and_repeats_only_by_name(command, start_greedw, pair):
+def test_detached_run_leaves_the_cluster_free_and_is_never_repeated(command, start_greedw, pair):
     words = "unsupported.py", "loop", "wait", "fail"
     viewer = start_greedw("run", "--state-dir", pair.first.state_dir, *words)
     try:
@@ -157,11 +157,9 @@ def test_detached_run_frees_the_cluster_and_repeats_only_by_name(command, start_
         Path("end").touch()
 
     assert command("run", "--attach", run).code == 3
+    assert "it cannot distribute that script" in command("resume", run).err
     again = command("run", "--attach", run)
     assert (again.code, again.out.count("hooks")) == (3, 1), again
-    repeated = command("resume", run)
-    assert (repeated.code, "must load its own checkpoint" in repeated.err) == (3, True), repeated
-    assert "it cannot distribute that script" in command("resume").err
 
 
 @pytest.mark.usefixtures("fork_scripts")

@@ -73,9 +73,9 @@ def test_attach_prints_the_output_of_the_finished_run(daemon, recorded, greedw):
 
 
 @pytest.mark.slow
-def test_resume_of_the_interrupted_run_is_refused_without_its_directory(daemon, recorded, greedw):
+def test_resume_of_the_interrupted_run_is_refused(daemon, recorded, greedw):
     result = greedw("resume", recorded["running"]["id"], "--state-dir", daemon.state_dir)
-    assert (result.code, "no longer exists" in result.err) == (2, True), result
+    assert (result.code, "ranks" in result.err) == (2, True), result
 
 
 @pytest.mark.slow

@@ -54,7 +54,8 @@ def test_output_exit_code_and_files_equal_those_of_a_copy(office, tmp_path, host
     done = office.run(MANY_CHANGES, on=host)
     assert (done.code, done.out) == (3, expected.stdout), done.err
     assert tree() == tree(copy)
-    assert f"a problem\nThe run has ended with exit code 3 on {host}. 4 files have" in done.err
+    lines = "\n".join(one for one in done.err.splitlines() if not one.startswith("Waiting"))
+    assert f"a problem\nThe run has ended with exit code 3 on {host}. 4 files have" in lines
     assert "\x1b" not in done.err + office.greedw("status").out
     (replaced,) = Path("greedw-runs").glob("*/replaced")
     for name in ("log.txt", "old/a.pt", "stale/deep/x"):

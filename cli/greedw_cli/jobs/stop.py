@@ -179,8 +179,6 @@ def _print_outcome(client: ControlClient, run: RunStatus) -> None:
     after = current_runs(client).run_named(run.id)
     if after is not None and after.state is RunState.FINISHED:
         print_line(f"The run {run.id} finished before it could be stopped.")
-    elif after is not None and after.can_only_repeat:
-        print_line(f"The run {run.id} is stopped. To start it again: greedw resume {run.id}")
     elif after is None or after.is_closed:
         print_line(f"The run {run.id} is stopped.")
     else:

@@ -111,25 +111,6 @@ class RunRecord(Record, frozen=True):
         is_fastest = bool(self.job_options.get("fastest"))
         return not self.prefers_own_steps or (is_fastest and processors > 2)
 
-    def repeated(self, name: str, started_s: int) -> "RunRecord":
-        """Return the record of a new run with the same command, options and variables."""
-        return RunRecord(
-            self.directory,
-            self.command,
-            self.seed,
-            self.extra,
-            self.variables,
-            self.keep_every,
-            environment=self.environment,
-            name=name,
-            started_s=started_s,
-            python_arguments=self.python_arguments,
-            search_paths=self.search_paths,
-            options=json.dumps(self.job_options).encode(),
-            ignores_checks=self.ignores_checks,
-            ranks=self.ranks,
-        )
-
     @property
     def id(self) -> JobId:
         """The run's id. A record of version 0.3.0 has no ``name``, and no id without a job."""

@@ -126,12 +126,6 @@ class RunStatus(msgspec.Struct, frozen=True):
         return self.is_closed and not (self.job or self.own_steps or self.ranks or self.whole)
 
     @property
-    def can_only_repeat(self) -> bool:
-        """Whether the run is incomplete, and only its script can have saved a state."""
-        has_no_state = bool(self.ranks) or self.is_undistributed or self.has_ended_untrained
-        return has_no_state and self.state in {RunState.STOPPED, RunState.FAILED}
-
-    @property
     def is_undistributed(self) -> bool:
         """Whether the script trains as under python, without a job or a saved state."""
         return self.own_steps is not None and self.own_steps.total == UNCOUNTED_STEPS.total

@@ -42,11 +42,11 @@ _POLL_S: Final = 0.02
 class Termination:
     """The end of the command that this process has started."""
 
-    def __init__(self, execution: Path) -> None:
-        """Begin the grace period. ``execution`` is the directory of the command's hook."""
-        self._execution = execution
+    def __init__(self, mark: Path, variable: str = EXECUTION_VARIABLE) -> None:
+        """Begin the grace period. The command's processes have ``mark`` in a variable."""
+        self._mark = mark, variable
         self._kill_s = time.monotonic() + GRACE_PERIOD_S
-        self._processes = _processes_of(execution)
+        self._processes = command_processes(mark, variable)
         self._unsignaled = dict.fromkeys(self._processes)
 
     def wait(self, seconds: float) -> bool:
@@ -67,7 +67,7 @@ class Termination:
         """Return whether processes are left. A search of all processes is too slow to poll."""
         self._processes = list(filter(_is_alive, self._processes))
         if not self._processes or time.monotonic() > self._kill_s:
-            self._processes = _processes_of(self._execution, self._processes)
+            self._processes = command_processes(*self._mark, self._processes)
         return bool(self._processes)
 
     def _signal(self) -> None:
@@ -96,7 +96,9 @@ def is_loader(process: int) -> bool:
         return False
 
 
-def _processes_of(execution: Path, known: Iterable[psutil.Process] = ()) -> list[psutil.Process]:
+def command_processes(
+    mark: Path, variable: str, known: Iterable[psutil.Process] = ()
+) -> list[psutil.Process]:
     """Return a command's live processes, oldest first.
 
     A process may leave its session, replace its environment or lose its parent. It is found unless
@@ -109,7 +111,7 @@ def _processes_of(execution: Path, known: Iterable[psutil.Process] = ()) -> list
             process = psutil.Process(number)
             others[process] = process.create_time(), process.ppid()
             is_in_session = os.getsid(number) == os.getpid()
-            if is_in_session or process.environ().get(EXECUTION_VARIABLE) == str(execution):
+            if is_in_session or process.environ().get(variable) == str(mark):
                 own.add(process)
     found: dict[int, psutil.Process] = {}
     for process in sorted(others, key=lambda one: (others[one][0], one.pid)):

@@ -16,7 +16,7 @@ from typing import Final
 import psutil
 
 from greedw_daemon.runs import emergency_space
-from greedw_daemon.runs.termination import GRACE_PERIOD_S
+from greedw_daemon.runs.termination import Termination, command_processes
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.directories import RUN_MARK, HostedFiles
@@ -90,12 +90,12 @@ class HostedCommand:
         ]
         self._umask = command.umask
         self._interrupts = 0
-        self._kill_s = math.inf
+        self._termination: Termination | None = None
 
     @property
     def is_terminated(self) -> bool:
         """Whether the processes have been told to end."""
-        return self._kill_s < math.inf
+        return self._termination is not None
 
     def run(
         self,
@@ -150,11 +150,8 @@ class HostedCommand:
         self.warnings += {stream.loss for stream in self._streams if stream.loss}
 
     def terminate(self) -> None:
-        """Send SIGTERM now, and SIGKILL later."""
-        if not self.is_terminated:
-            self._kill_s = time.monotonic() + GRACE_PERIOD_S
-            signal_processes(self._files, signal.SIGTERM)
-            signal_processes(self._files, signal.SIGCONT)
+        """Begin the grace period, unless it has begun."""
+        self._termination = self._termination or Termination(self._files.run, RUN_MARK)
 
     def _poll(self) -> None:
         self._copy_output(_POLL_S)
@@ -163,8 +160,8 @@ class HostedCommand:
         if self._files.interrupt_request(self._interrupts + 1).exists():
             self._interrupts += 1
             signal_processes(self._files, signal.SIGINT)
-        if time.monotonic() > self._kill_s:
-            signal_processes(self._files, signal.SIGKILL)
+        if self._termination is not None:
+            self._termination.wait(0)
 
     def _copy_output(self, timeout_s: float) -> None:
         for stream in select.select(self._streams, [], [], timeout_s)[0]:
@@ -173,14 +170,7 @@ class HostedCommand:
 
 def processes_of(files: HostedFiles) -> list[psutil.Process]:
     """Return a run's live processes, oldest first. The caller leads their session."""
-    found: list[tuple[float, int, psutil.Process]] = []
-    for process in psutil.process_iter():
-        with suppress(psutil.Error, OSError):
-            is_own = os.getsid(process.pid) == os.getpid() != process.pid
-            is_own = is_own or process.environ().get(RUN_MARK) == str(files.run)
-            if is_own and process.status() != psutil.STATUS_ZOMBIE:
-                found.append((process.create_time(), process.pid, process))
-    return [process for _, _, process in sorted(found)]
+    return command_processes(files.run, RUN_MARK)
 
 
 def signal_processes(files: HostedFiles, number: signal.Signals) -> None:

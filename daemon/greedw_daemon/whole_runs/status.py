@@ -52,7 +52,10 @@ def ended_status(run: SentRun, receipt: str) -> RunStatus:
     assert run.outcome is not None, "an ended run has an outcome"
     state = RunState.STOPPED if run.outcome.ending is Ending.STOPPED else RunState.FAILED
     state = RunState.FINISHED if run.is_finished else state
-    lines = *run.outcome.reason.splitlines(), *receipt.splitlines()
+    reasons = run.outcome.reason.splitlines()
+    if run.is_finished:
+        reasons = [f"warning: {reason}" for reason in reasons]
+    lines = *reasons, *receipt.splitlines()
     details = WholeRunDetails(run.host_name, run.outcome.exit_code, lines)
     return _status(run.order, state, "", details, is_local=True)
 

@@ -6,7 +6,6 @@
 import json
 import os
 import sys
-import time
 from pathlib import Path
 from typing import Annotated
 
@@ -14,7 +13,7 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from greedw_cli.console import print_json, print_line, print_stderr
+from greedw_cli.console import print_json, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.jobs.credentials import require_credentials
 from greedw_cli.jobs.job_choice import choose_job, current_runs, require_one_whole_run
@@ -34,7 +33,6 @@ from greedw_cli.jobs.local_states import LocalStates
 from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.scripts.command.attachment import Attachment
 from greedw_cli.scripts.command.background import keeps_interpreter
-from greedw_cli.scripts.command.start import start_run
 from greedw_cli.scripts.command.whole.commands import resume_whole
 from greedw_cli.scripts.own_restart import restart_alone
 from greedw_cli.status_details import NodeDetails, unavailable_members
@@ -44,10 +42,9 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SubmitResume, SubmitTraining
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
-from greedw_daemon.jobs.resumption import ResumeRequest, new_job_id
+from greedw_daemon.jobs.resumption import ResumeRequest
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.status import RunStatus
 from greedw_p2p.description.program_settings import OWN_STATE, ScriptSettings
@@ -132,7 +129,6 @@ def resume(
 
     A job continues from its newest checkpoint on this machine. A run of greedw run continues with
     its script, unless an option changes the training. A run with --on starts its command again.
-    So does a named run for which greedw has no state, such as one with --ranks, under a new id.
     """
     request = ResumeRequest(
         job=job or "",
@@ -153,10 +149,6 @@ def resume(
             raise typer.BadParameter("a run with --on takes only --detach and --json")
         own = chosen_state_dir(context, state_dir)
         raise typer.Exit(resume_whole(client, own, run, detach=detach, as_json=as_json))
-    if run is not None and job and request == ResumeRequest(job=job) and run.can_only_repeat:
-        own = chosen_state_dir(context, state_dir)
-        if (earlier := _record_without_job(own, run)) is not None:
-            raise typer.Exit(_repeat(client, own, earlier, detach=detach, as_json=as_json))
     if run is not None and (job or checkpoint is None):
         _require_checkpoints(run)
     if run is None or run.is_closed or any((checkpoint, epochs, steps, lr, local_steps)):
@@ -192,48 +184,6 @@ def resume(
     raise typer.Exit(code)
 
 
-def _record_without_job(state_dir: Path, run: RunStatus) -> RunRecord | None:
-    """Return a run's record; None if it has had a job that the history no longer lists."""
-    if not run.is_local:
-        raise DaemonError(
-            f"the script of {run.id} is on {run.machine}",
-            hint=f"run there: greedw resume {run.id}",
-            exit_code=Exit.WRONG_USAGE,
-        )
-    record = RunDirectory.named(state_dir, run.id).read()
-    return None if record.job else record
-
-
-def _repeat(
-    client: ControlClient, state_dir: Path, earlier: RunRecord, *, detach: bool, as_json: bool
-) -> int:
-    """Start a closed run's command again, and return the exit code.
-
-    That needs a new run, because all members have released the closed run's results for good.
-    """
-    if not os.path.isdir(earlier.directory):
-        raise DaemonError(
-            f"the directory of {earlier.id} no longer exists: {os.fsdecode(earlier.directory)}",
-            hint="start it again with greedw run, in the project's new place",
-            exit_code=Exit.WRONG_USAGE,
-        )
-    require_credentials(earlier)
-    record = earlier.repeated(new_job_id(earlier.id.rpartition("-")[0]), int(time.time()))
-    print_stderr(
-        f"Restarting {record.command_line} as the run {record.id}. The script must load its own "
-        "checkpoint."
-    )
-    attachment = start_run(client, state_dir, record, is_detached=detach, uses_stdout=not as_json)
-    code = attachment.wait_until_accepted() if detach else attachment.follow()
-    if as_json:
-        known = current_runs(client)
-        run = known.run_named(record.id)
-        print_json({"schema": SCHEMA, "job": run and known.job_of(run), "run": run})
-    elif detach and not code:
-        print_line(record.id)
-    return code
-
-
 def _require_checkpoints(run: RunStatus) -> None:
     """Raise DaemonError for a run whose state only its script can have saved."""
     if run.ranks is not None:
@@ -242,12 +192,9 @@ def _require_checkpoints(run: RunStatus) -> None:
         reason, command = "it cannot distribute that script", "greedw run"
     else:
         return
-    hint = f"start it again with {command}, and the script's own option to resume"
-    if run.can_only_repeat:
-        hint += f". To repeat its command unchanged: greedw resume {run.id}"
     raise DaemonError(
         f"greedw has no checkpoint of {run.id}, because {reason}",
-        hint=hint,
+        hint=f"start it again with {command}, and the script's own option to resume",
         exit_code=Exit.WRONG_USAGE,
     )
 
