@@ -10,7 +10,7 @@ All functions and methods block, and raise OSError.
 import os
 import re
 import stat
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_daemon.store.local import remove_tree
-from greedw_daemon.store.project_copies import scan, version_of
+from greedw_daemon.store.project_copies import CopiedFile, scan, version_of
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.path_lists import (
@@ -81,10 +81,17 @@ class ResultCollector:
             changed |= {name for name in found.keys() - changed if self._has_other_bytes(name)}
         sizes = (found[name].st_size for name in changed if stat.S_ISREG(found[name].st_mode))
         self._total_bytes = sum(sizes)
-        results = list(self._results(self._root, sorted(changed)))
+        # A path that is not in the baseline may undo a change that has reached the project.
+        results = [
+            state
+            for state in self._results(self._root, sorted(changed))
+            if state.path not in baseline.versions or state != self._submitted.get(state.path)
+        ]
         listed = {state.path for state in results}
-        unlisted = found.keys() - listed if self._has_own_copy else changed - listed
-        self._copies = list(unlisted)
+        if self._has_own_copy:
+            self._copies = list(found.keys() - listed)
+        elif touched := changed - listed:
+            self._copies = list(touched - self._renew({name: found[name] for name in touched}))
         self._files.activity.progress(f"{_ACTIVITY}: writing them to the disk")
         sync_paths([os.fsdecode(self._root + name) for name in listed], self._files.state_dir)
         TranslatedResults(self._copy.path).add(self._translated)
@@ -122,7 +129,30 @@ class ResultCollector:
         elif self._files.unfinished.exists():
             names = unpack(self._files.unfinished.read_bytes(), UnfinishedFiles).names
             _unlink_all(self._root, names)
-        return PathList.of(self._results(bytes(self._run.files), earlier), continues=continues)
+        # The parent of a removed path may now be a file or a link.
+        removed = [state for state in earlier.values() if state.kind is PathKind.ABSENT]
+        present = earlier.keys() - {state.path for state in removed}
+        results = self._results(bytes(self._run.files), present)
+        return PathList.of([*results, *removed], continues=continues)
+
+    def _renew(self, touched: Mapping[bytes, os.stat_result]) -> set[bytes]:
+        """Index the new versions of files with their submitted state. Return the reusable ones."""
+        index = self._copy.read_index()
+        reusable = set[bytes]()
+        for name in touched.keys() & index.files.keys():
+            if not stat.S_ISREG(touched[name].st_mode):
+                continue
+            status = os.lstat(self._root + name)
+            if version_of(status) == version_of(touched[name]) and status.st_nlink == 1:
+                index.files[name] = replace(index.files[name], version=version_of(status))
+                reusable.add(name)
+            elif index.files[name].content is None:  # it is no stray, even after a crash
+                index.files[name] = CopiedFile(version_of(status))
+        try:
+            self._copy.write_index(index)
+        except StateDirError:  # the disk may be full
+            return set()
+        return reusable
 
     def _scan(self, baseline: Baseline) -> dict[bytes, os.stat_result]:
         """Return the paths, after deleting the new ones that are no results."""
@@ -135,7 +165,8 @@ class ResultCollector:
         if not (disposable := _disposable(new)):
             return found
         self._files.activity.progress(f"{_ACTIVITY}: deleting compiled modules and environments")
-        for name in disposable:
+        # After a crash, the marker must still identify the rest of its environment.
+        for name in sorted(disposable, key=lambda name: name.endswith(_ENVIRONMENT_MARKERS)):
             remove_tree(Path(os.fsdecode(self._root + name)))
         emptied = {name.rpartition(b"/")[0] for name in disposable} & new
         for name in emptied:
@@ -161,13 +192,13 @@ class ResultCollector:
             state = replace(state, path=name, target=self._origin_target(state.target, root))
             if is_translated and state.content is not None:
                 self._translated.append(state.content)
-            if state.kind is not PathKind.OTHER and state != self._submitted.get(name):
+            if state.kind is not PathKind.OTHER:
                 yield state
 
     def _translate(self, path: bytes) -> bool:
         with suppress(OSError, StateDirError):  # the host's paths then stay in the file
             if has_paths(path, os.path.getsize(path), is_result=True):
-                return rewrite(path, self._paths.to_origin)
+                return rewrite(path, self._paths.to_origin, self._files.path)
         return False
 
     def _origin_target(self, target: bytes, root: bytes) -> bytes:

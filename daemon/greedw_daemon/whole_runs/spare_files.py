@@ -25,7 +25,7 @@ from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.manifest import FileContent
+from greedw_p2p.shipping.manifest import FileContent, hash_file
 
 SPARE_BYTES_MIN: Final = 1 * MIB
 """Less data is sent or copied faster than it is looked up."""
@@ -35,7 +35,7 @@ _DIRECTORY: Final = Path(Kind.SPARE).parent
 
 
 class SpareFile(NamedTuple):
-    """A file with a known content. One that ``is_kept`` for a resume must stay in its place."""
+    """A file with a known content. One that ``is_kept`` must stay in its place."""
 
     path: bytes
     is_kept: bool
@@ -62,8 +62,9 @@ class SpareFiles:
             root = bytes(directory.files)
             for state in _listed(directory):
                 is_wanted = state.content in contents and state.content not in found
-                if state.content and is_wanted and is_as_listed(root + state.path, state):
-                    found[state.content] = SpareFile(root + state.path, directory in kept)
+                if state.content and is_wanted and (links := _links(root + state.path, state)):
+                    is_kept = directory in kept or links > 1  # no two inputs share an inode
+                    found[state.content] = SpareFile(root + state.path, is_kept)
         return found
 
     def add(self, root: bytes, files: Mapping[bytes, FileContent]) -> None:
@@ -106,7 +107,7 @@ def give_up(run: RunResults, *, keeps_spare: bool) -> None:
     listed = {state.path: state for state in _listed(run)}
     root = bytes(run.files)
     found = [one for one in scan(root) if not stat.S_ISDIR(one[1].st_mode)]
-    others = {name for name, status in found if _is_unlisted(name, status, listed)}
+    others = {name for name, status in found if _is_unlisted(root + name, status, listed.get(name))}
     if others:
         for name in {name for name, _ in found} - others:
             os.unlink(root + name)
@@ -114,6 +115,10 @@ def give_up(run: RunResults, *, keeps_spare: bool) -> None:
         run.released.unlink(missing_ok=True)  # greedw clean now asks before it removes them
         run.list.unlink(missing_ok=True)
     elif keeps_spare and (key := run.read_key()) and _has_enough_bytes(run):
+        first_names = {status.st_ino: name for name, status in reversed(found)}
+        for name, status in found:
+            if status.st_nlink > 1 and first_names[status.st_ino] != name:
+                os.unlink(root + name)  # a later run can only take a file with one name
         SpareFiles(run.path.parent.parent, key).adopt(run)
     else:
         remove_tree(run.path)
@@ -121,11 +126,16 @@ def give_up(run: RunResults, *, keeps_spare: bool) -> None:
 
 def is_as_listed(path: bytes, state: PathState) -> bool:
     """Return whether a file has the size and the time of a state, and no other name."""
+    return _links(path, state) == 1
+
+
+def _links(path: bytes, state: PathState) -> int:
+    """Return the number of a file's names; 0 unless it has the size and the time of a state."""
     try:
         status = os.lstat(path)
     except OSError:
-        return False
-    return status.st_nlink == 1 and _matches(status, state)
+        return 0
+    return status.st_nlink if _matches(status, state) else 0
 
 
 def _matches(status: os.stat_result, state: PathState) -> bool:
@@ -134,10 +144,13 @@ def _matches(status: os.stat_result, state: PathState) -> bool:
     return (status.st_size, status.st_mtime_ns) == (state.content.nbytes, state.modified_ns)
 
 
-def _is_unlisted(name: bytes, status: os.stat_result, listed: Mapping[bytes, PathState]) -> bool:
-    if not stat.S_ISREG(status.st_mode) or b"/__pycache__/" in name:
+def _is_unlisted(path: bytes, status: os.stat_result, state: PathState | None) -> bool:
+    if not stat.S_ISREG(status.st_mode) or b"/__pycache__/" in path:
         return False
-    return name not in listed or not _matches(status, listed[name])
+    if state is None or state.content is None or state.content.nbytes != status.st_size:
+        return True
+    # A restored backup may have rounded the time.
+    return not _matches(status, state) and hash_file(os.fsdecode(path)) != state.content
 
 
 def _listed(directory: RunResults) -> Iterable[PathState]:

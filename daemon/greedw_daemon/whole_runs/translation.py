@@ -112,8 +112,11 @@ def has_paths(name: bytes, nbytes: int, *, is_result: bool) -> bool:
     return is_list or text.endswith(".sh") or is_translated(text, nbytes)
 
 
-def rewrite(path: bytes, translate: Callable[[str], str]) -> bool:
-    """Translate a text file, and return whether it has changed; raises OSError, StateDirError."""
+def rewrite(path: bytes, translate: Callable[[str], str], scratch: Path) -> bool:
+    """Translate a text file, and return whether it has changed; raises OSError, StateDirError.
+
+    The new file is completed in the directory ``scratch``, so a crash leaves nothing in the copy.
+    """
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode):
         return False
@@ -122,7 +125,9 @@ def rewrite(path: bytes, translate: Callable[[str], str]) -> bool:
     result = translate(text)
     if result == text or "\0" in text:
         return False
-    write_file(Path(os.fsdecode(path)), os.fsencode(result))
-    os.chmod(path, stat.S_IMODE(status.st_mode))
-    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    draft = scratch / "translated"
+    write_file(draft, os.fsencode(result))
+    os.chmod(draft, stat.S_IMODE(status.st_mode))
+    os.utime(draft, ns=(status.st_atime_ns, status.st_mtime_ns))
+    os.replace(draft, path)
     return True

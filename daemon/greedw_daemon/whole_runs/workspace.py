@@ -4,7 +4,8 @@ A project has one directory on each device, because databases, checkpoints and l
 paths. Unchanged files stay there from run to run. Each other file comes from the spare files, or is
 copied from the store. No two paths share an inode, since a script can write through a hard link.
 
-Strays move below ``RECOVERED``, and come home with this run's results.
+Strays move below ``RECOVERED``, and come home with this run's results. So do the unlisted files in
+the run's own directory.
 
 All functions and methods block, and raise OSError and StateDirError.
 """
@@ -48,7 +49,7 @@ from greedw_daemon.whole_runs.translation import (
 from greedw_p2p.limits import MIB
 from greedw_p2p.record import DIGEST_BYTES, Record, pack
 from greedw_p2p.shipping.file_layout import is_below
-from greedw_p2p.shipping.manifest import DataStream, Extent, FileContent, new_hash
+from greedw_p2p.shipping.manifest import DataStream, Extent, FileContent, hash_file, new_hash
 from greedw_p2p.sizes import format_size
 
 _READ_BYTES: Final = 8 * MIB
@@ -94,6 +95,7 @@ class Workspace:
         self._copy.begin_use()
         before = self._copy.read_index()
         stale = self._clear(before, wanted)
+        self._recover_unlisted(earlier)
         index = self._empty_index(wanted)
         new = [one for one in wanted.values() if one.path not in self._reused]
         written = [one for one in new if one.kind is not PathKind.DIRECTORY]
@@ -129,7 +131,7 @@ class Workspace:
                 self._files.activity.progress(_ACTIVITY)
                 directories.append(name)
             elif (file := index.unchanged(name, status)) is None:
-                self._recover(name, status)
+                self._clear_stray(name, status, index.files.get(name))
             elif (state := wanted.get(name)) is not None and self._fits(file, status, state):
                 self._reused[name] = file
                 if not state.has_attributes_of(status):
@@ -153,14 +155,32 @@ class Workspace:
             return is_link and os.readlink(self._root + state.path) == self._link_text(state)
         return file.content is not None and file.content == state.content and status.st_nlink == 1
 
-    def _recover(self, name: bytes, status: os.stat_result) -> None:
-        if name.startswith(RECOVERED + b"/"):
-            return
+    def _clear_stray(self, name: bytes, status: os.stat_result, known: CopiedFile | None) -> None:
+        path, content = self._root + name, None if known is None else known.content
+        has_size = content and stat.S_ISREG(status.st_mode) and status.st_size == content.nbytes
+        if has_size and hash_file(os.fsdecode(path)) == content:  # as after a chown or a hard link
+            os.unlink(path)
+        elif not name.startswith(RECOVERED + b"/"):
+            self._recover(self._root, name, status, "copy")
+
+    def _recover_unlisted(self, earlier: Mapping[bytes, PathState]) -> None:
+        """Leave only the earlier attempt's results in the run's directory."""
+        root = bytes(self._files.run_results.files)
+        for name, status in reversed(list(scan(root))):
+            if name in earlier and earlier[name].kind is not PathKind.ABSENT:
+                continue
+            if stat.S_ISDIR(status.st_mode):
+                with suppress(OSError):  # it has a result
+                    os.rmdir(root + name)
+            else:
+                self._recover(root, name, status, "kept")
+
+    def _recover(self, root: bytes, name: bytes, status: os.stat_result, label: str) -> None:
         if not stat.S_ISREG(status.st_mode) or b"/__pycache__/" in name:
-            os.unlink(self._root + name)
+            os.unlink(root + name)
             return
-        attempt = os.fsencode(f"{self._files.run.name}.{self._files.path.name}")
-        move_tree(self._root + name, b"%b%b/%b%b" % (self._root, RECOVERED, attempt, name))
+        place = os.fsencode(f"{self._files.run.name}.{self._files.path.name}.{label}")
+        move_tree(root + name, b"%b%b/%b%b" % (self._root, RECOVERED, place, name))
 
     def _put_aside(
         self, unused: Mapping[bytes, FileContent], wanted: Mapping[bytes, PathState]
@@ -282,7 +302,7 @@ class Workspace:
             content, path, remembered = state.content, self._root + state.path, b""
             if content is not None:
                 is_text = has_paths(state.path, content.nbytes, is_result=content in returned)
-                if is_text and rewrite(path, self.paths.to_copy):
+                if is_text and rewrite(path, self.paths.to_copy, self._files.path):
                     content = None
                 remembered = search.find(path)
             found[state.path] = CopiedFile(version_of(os.lstat(path)), content, remembered)
@@ -306,7 +326,7 @@ class Workspace:
             if state.content is None:
                 continue
             if has_paths(name, state.content.nbytes, is_result=True):
-                rewrite(self._root + name, self.paths.to_copy)
+                rewrite(self._root + name, self.paths.to_copy, self._files.path)
             if path := search.find(self._root + name):
                 remembered.watch(name, path)
 
