@@ -5,11 +5,12 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
-from greedw_daemon.configuration.settings import DAYS_MAX
+from greedw_daemon.configuration.settings import DAY_S, DAYS_MAX
 from greedw_daemon.harness.cluster import LocalCluster
 from tests.shell.conftest import CommandResult, closing
 
@@ -24,6 +25,8 @@ WAIT_S = 180.0
 UNFINISHED = {"stopped": ("stopped", None), "failed": ("failed", 3), "running": ("failed", None)}
 """The states and exit codes of the runs that need a resume. All other runs finish."""
 
+STRAY_TEXT = "artifact of stray\n"
+
 pytestmark = pytest.mark.slow
 
 
@@ -31,7 +34,7 @@ class OpenedSample:
     """The current daemons on a sample, and the user's commands on the origin."""
 
     def __init__(self, directory, enter):
-        self.project = directory / "project"
+        self.directory, self.project = directory, directory / "project"
         self.recorded = json.loads((directory / "runs.json").read_text())
         self.ids = {case: run["id"] for case, run in self.recorded["runs"].items()}
         # The host would delete the directories for a resume once the sample is 30 days old.
@@ -59,14 +62,20 @@ class OpenedSample:
         runs = (run for one in self.cluster.daemons.values() for run in one.status()["runs"])
         return all(run["state"] in {"finished", "failed", "stopped"} for run in runs)
 
+    def stray(self):
+        """Return the file that the run ``stray`` has written to the directory of ``failed``."""
+        (name,) = self.recorded["stray_files"]
+        return self.directory / name
+
     def results(self, case):
         return {file.name: file.read_text() for file in (self.project / "results" / case).iterdir()}
 
 
 @contextlib.contextmanager
-def opened(archive, scratch):
+def opened(archive, scratch, prepare=lambda _directory: None):
     """Run the current daemons on a sample, and yield it when all of its runs have ended."""
     directory = unpack(archive, scratch / MOUNTED.name)
+    prepare(directory)
     with contextlib.ExitStack() as stack:
         try:
             sample = OpenedSample(directory, stack.enter_context(mounted(scratch)))
@@ -143,3 +152,38 @@ def test_resume_continues_with_the_earlier_results(sample_to_resume, case):
     result = sample.greedw("resume", sample.ids[case])
     assert (result.code, result.out) == (0, f"start 2 of {case}\n"), result
     assert sample.results(case) == complete_results(case, 2)
+
+
+def test_resume_brings_the_stray_file_home(archive, tmp_path):
+    with opened(archive, tmp_path) as sample:
+        assert sample.stray().read_text() == STRAY_TEXT
+        assert_resume_recovers_stray(sample)
+        assert sample.results("failed") == complete_results("failed", 2)
+
+
+def test_expiry_removes_all_but_the_stray_file(archive, tmp_path):
+    def age_directories(directory):
+        for marker in (directory / HOST / "hosted").glob("*/released"):
+            released_s = time.time() - (DAYS_MAX + 1) * DAY_S
+            os.utime(marker, (released_s, released_s))
+
+    with opened(archive, tmp_path, age_directories) as sample:
+        hosted = sample.directory / HOST / "hosted"
+        kept = hosted / sample.stray().relative_to(hosted).parts[0]
+
+        def has_expired():
+            return not (kept / "released").exists() and (kept / "files").exists()
+
+        sample.cluster.wait_for(has_expired, WAIT_S, "the directory to expire")
+        assert [path for path in kept.rglob("*") if path.is_file()] == [sample.stray()]
+        assert sample.stray().read_text() == STRAY_TEXT
+        # Without its checkpoint, the command fails as in its first start.
+        assert_resume_recovers_stray(sample, code=3)
+
+
+def assert_resume_recovers_stray(sample, code=0):
+    result = sample.greedw("resume", sample.ids["failed"])
+    assert result.code == code, result
+    recovered = f"greedw-runs/{sample.ids['failed']}.2/recovered/artifacts/stray/artifact.txt"
+    assert (sample.project / recovered).read_text() == STRAY_TEXT
+    assert recovered in result.err
