@@ -93,7 +93,7 @@ class LocalFiles:
 
     def __init__(self, on_read: Callable[[int], None]) -> None:
         self._on_read = on_read
-        self.is_real: Final = cache(lambda path: os.path.realpath(path) == path)
+        self.is_real: Final = cache(_is_real)
 
     def state(self, path: str) -> PathState:
         """Describe a path. It is ``OTHER`` if it is unreadable, or lies behind a link or a file."""
@@ -285,6 +285,10 @@ class DeliveryPlanner:
         is_reserved = base.lower() in {RESULTS_DIRECTORY, "__pycache__", *REPOSITORIES}
         is_closed = is_hidden or is_reserved or (self._has_directory(path) and is_environment(path))
         return is_closed and not is_within(self._working, path)
+
+
+def _is_real(path: str) -> bool:
+    return os.path.realpath(path) == path
 
 
 def _replaces_result(change: PathChange) -> bool:

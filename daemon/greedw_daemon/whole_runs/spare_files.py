@@ -61,8 +61,9 @@ class SpareFiles:
         for directory in (*self._spare(), *kept):
             root = bytes(directory.files)
             for state in _listed(directory):
-                is_wanted = state.content in contents and state.content not in found
-                if state.content and is_wanted and (links := _links(root + state.path, state)):
+                if state.content is None or state.content not in contents or state.content in found:
+                    continue
+                if links := _links(root + state.path, state):
                     is_kept = directory in kept or links > 1  # no two inputs share an inode
                     found[state.content] = SpareFile(root + state.path, is_kept)
         return found
