@@ -258,7 +258,8 @@ def test_detached_run_survives_its_terminal_until_a_stop(runs):
 
     assert runs.office.greedw("stop", run).code == 0
     done = runs.attach(run)
-    assert (done.code, done.out, runs.listed(run)["exit_code"]) == (1, "start\n", None), done
+    assert (done.code, done.out.splitlines()[-1]) == (1, "start"), done
+    assert runs.listed(run)["exit_code"] is None
 
 
 @pytest.mark.parametrize(

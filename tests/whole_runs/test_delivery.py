@@ -312,6 +312,7 @@ def test_links_of_a_logger_cause_no_warning_and_leave_nothing_behind(project):
         return Run(project, name, results)
 
     receipts = [one.deliver() for one in (run("run-1"), run("run-2"))]
+    assert (project / "wandb/latest-run/data").read_text() == "run-2"
     receipts.append(run("run-3").deliver())
     assert not any("warning" in receipt or "earlier" in receipt for receipt in receipts)
     assert (project / "wandb/latest-run/data").read_text() == "run-3"
@@ -328,11 +329,11 @@ def test_moved_project_is_recognized_by_its_files(project, tmp_path):
         assert find_project(str(project), submitted, tmp_path / near) == found
 
 
-def test_link_to_the_latest_run_does_not_hold_back_separate_results(project):
-    results = ({f"logs/{n}": n, "logs/latest": project / "logs" / n} for n in "ab")
+def test_link_to_the_best_run_does_not_hold_back_separate_results(project):
+    results = ({f"logs/{n}": n, "logs/best": project / "logs" / n} for n in "ab")
     for run in [Run(project, f"run-{n}", one) for n, one in enumerate(results)]:
         run.deliver()
-    assert contents(project / "logs") == {"a": "a", "b": "b", "latest": "a"}
+    assert contents(project / "logs") == {"a": "a", "b": "b", "best": "a"}
 
 
 @pytest.mark.parametrize("new", ["theirs", None])

@@ -41,8 +41,10 @@ def wait_for_release(office, host="desk"):
 
 @pytest.mark.boundary
 def test_tracker_that_remembers_its_directory_returns_every_model(office):
-    assert office.run(TRACKER % "failed" + "sys.exit(1)").code == 1
-    assert "warning" not in finished(office.run(TRACKER % "second")).err
+    first = office.run(TRACKER % "failed" + "sys.exit(1)")
+    assert first.code == 1
+    assert "note: tracker.db has absolute paths of the host's copy" in first.err
+    assert "absolute paths" not in finished(office.run(TRACKER % "second")).err
     assert office.greedw("clean", "caches", on=office.desk).code == 0
     assert "warning" not in finished(office.run(TRACKER % "third")).err
     assert sorted(os.listdir("artifacts")) == ["failed", "second", "third"]
@@ -67,6 +69,7 @@ def test_only_an_input_that_the_run_reads_gets_a_warning_about_its_paths(office)
     for code, is_warned in ("open('samples.pkl', 'rb').read()", True), ("pass", False):
         err = finished(office.run(code)).err
         assert (f"warning: samples.pkl has absolute paths of {Path.cwd()}" in err) == is_warned
+        assert "for old.pkl" not in err
         assert "old.pkl has" not in err
 
 

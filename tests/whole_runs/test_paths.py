@@ -167,8 +167,8 @@ def test_warning_names_only_the_used_file(tmp_path, watch, use):
 
 def test_all_files_count_as_read_without_access_times(watch):
     warning = watch(has_access_times=False).warning()
-    assert warning.startswith("old.log")
-    assert f"runs.db have absolute paths of {PROJECT}," in warning
+    assert warning.startswith(f"old.log has absolute paths of {PROJECT},")
+    assert "runs.db. Files at those paths" in warning
 
 
 def test_real_read_gets_a_warning_on_any_file_system(tmp_path):

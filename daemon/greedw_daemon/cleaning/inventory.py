@@ -19,7 +19,7 @@ from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.cleaning.stored_item import StoredItem
 from greedw_daemon.cleaning.whole_run_files import WholeRunFiles
 from greedw_daemon.cluster.state_dir import IDENTITY, Identity, StateDir
-from greedw_daemon.cluster.state_files import write_file
+from greedw_daemon.cluster.state_files import remove_tree, write_file
 from greedw_daemon.history.curves import DIRECTORY as METRICS_DIRECTORY
 from greedw_daemon.programs.environments.cache import EnvironmentCache
 from greedw_daemon.programs.environments.client import DIRECTORY as ENVIRONMENTS_DIRECTORY
@@ -40,7 +40,7 @@ from greedw_daemon.store.entries import (
     working_copy_entry,
 )
 from greedw_daemon.store.implied_pins import programs_by_job, unreleased_jobs
-from greedw_daemon.store.local import LocalStore, remove_tree
+from greedw_daemon.store.local import LocalStore
 from greedw_daemon.whole_runs.directories import sent_pin_owner
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec

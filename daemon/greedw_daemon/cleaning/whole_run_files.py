@@ -10,12 +10,13 @@ from greedw_daemon.store.entries import Kind
 from greedw_daemon.store.project_copies import ProjectCopy
 from greedw_daemon.whole_runs.directories import (
     HOSTED,
-    RELEASED_FILE,
     SENT,
     UNDELIVERED,
+    RunResults,
     read_host_queue,
     read_sent_run,
 )
+from greedw_daemon.whole_runs.spare_files import unlisted_files
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.whole_runs.records import HostPhase
 from greedw_p2p.whole_runs.sent_run import SentPhase
@@ -50,8 +51,11 @@ class WholeRunFiles:
         for path in (state_dir / HOSTED).glob("[!.]*.*"):
             name = path.name.partition(".")[0]
             self.others[name].append(path)
-            if not (path / RELEASED_FILE).exists():
-                self.results[name].append(path / "files")
+            if (results := RunResults(path)).released.exists():
+                with suppress(FileNotFoundError):  # it is being resumed
+                    self.results[name] += unlisted_files(results)
+            else:
+                self.results[name].append(results.files)
         attempts = read_host_queue(state_dir).attempts
         is_running = any(attempt.phase is HostPhase.RUNNING for attempt in attempts)
         for copy in map(ProjectCopy, state_dir.glob(str(Path(Kind.PROJECT_COPY).parent))):

@@ -14,9 +14,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.store.entries import Kind
-from greedw_daemon.store.local import link_file, remove_tree
+from greedw_daemon.store.local import link_file
 
 _PREFIX: Final = "recovery-"
 _SPACE_DIVISOR: Final = 4

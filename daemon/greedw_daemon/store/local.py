@@ -18,7 +18,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from greedw_daemon.checkpoints.files import make_parents
-from greedw_daemon.cluster.state_files import sync_directory, write_file
+from greedw_daemon.cluster.state_files import remove_tree, sync_directory, write_file
 from greedw_daemon.configuration.data_limits import DataLimits
 from greedw_daemon.store.entries import COMPLETE, Entry, Kind, kind_of, list_entries
 from greedw_daemon.store.implied_pins import implied_pins
@@ -385,14 +385,6 @@ class LocalStore:
 
     def _pin_path(self, owner: str) -> Path:
         return self.state_dir / _PINS / quote(owner, safe="")
-
-
-def remove_tree(path: Path) -> None:
-    """Delete a file, a link or a directory as far as possible."""
-    try:
-        path.unlink(missing_ok=True)
-    except OSError:
-        shutil.rmtree(path, ignore_errors=True)
 
 
 def _temporary_path(directory: Path) -> Path:

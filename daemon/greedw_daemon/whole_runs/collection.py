@@ -17,7 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_daemon.store.local import remove_tree
+from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.store.project_copies import CopiedFile, scan, version_of
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at
 from greedw_daemon.whole_runs.directories import HostedFiles

@@ -4,11 +4,11 @@ Rules:
 
 1. A path *conflicts* if the local content is neither the submitted nor the new one, nor one that
    an earlier attempt in the same directory has returned. Absence counts as a content. A file that
-   a local process has open for writing conflicts too.
+   a local process has open for writing conflicts too. A logger's link never does.
 2. A run's results belong together, because the model of one run beside the vocabulary of another
    is a wrong result. One conflict therefore keeps all of them staged, with two exceptions:
 
-   - A shared table, a link such as ``latest``, and a hidden path stay staged alone.
+   - A shared table, a link such as ``best``, and a hidden path stay staged alone.
    - The run's *own directories* arrive. Such a directory is new, and the command names it. Or its
      name has a number, and its top-level directory has no conflict.
 
@@ -168,12 +168,11 @@ class DeliveryPlanner:
             groups.pop(_COMMON, None)
         free = groups.values()
         equal = [c.new.path for group in free for c in group if c.old.has_content_of(c.new)]
-        conflicting_links = (c.new for c in conflicts if _is_between_links(c))
-        harmless = {one.path for one in (*links, *conflicting_links) if is_logger_link(one.name)}
+        harmless = {link.path for link in links if is_logger_link(link.name)}
         return DeliveryPlan(
             tuple(tuple(c for c in group if not c.old.has_content_of(c.new)) for group in free),
             (*equal, *sorted(harmless)),
-            tuple(c.new.path for c in conflicts if c.new.path not in harmless),
+            tuple(change.new.path for change in conflicts),
             tuple(state.path for state in protected),
             tuple(state.path for state in links if state.path not in harmless),
             tuple(sorted(written)),
@@ -225,6 +224,8 @@ class DeliveryPlanner:
         kinds = {old.kind, new.kind} - {PathKind.ABSENT}
         if PathKind.OTHER in kinds or (PathKind.DIRECTORY in kinds and len(kinds) > 1):
             return True
+        if _is_between_links(change) and is_logger_link(new.name):
+            return False
         return not any(map(old.has_content_of, self._known_states(new)))
 
     def _known_states(self, new: PathState) -> Iterator[PathState]:

@@ -11,8 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_daemon.checkpoints.files import make_parents
-from greedw_daemon.cluster.state_files import Reserve
-from greedw_daemon.store.local import remove_tree
+from greedw_daemon.cluster.state_files import Reserve, remove_tree
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.whole_runs.attempt_process import AttemptProcess
 from greedw_daemon.whole_runs.context import (

@@ -69,12 +69,14 @@ class OwnFiles:
 
     def probable(self, contents: Collection[FileContent]) -> dict[FileContent, _MovingFile]:
         """Return a file for some contents, even during a run. The caller verifies its bytes."""
-        root = self._copy.root
+        root, index = self._copy.root, self._copy.read_index()
         paths = {content: [file.path] for content, file in self._spare.find(contents).items()}
         for state in self._states:
             if state.content is None or state.content not in contents:
                 continue
-            if state.content in paths or is_as_listed(root + state.path, state):
+            # An indexed file may have the size and the time of another content.
+            is_new = state.path not in index.files and is_as_listed(root + state.path, state)
+            if state.content in paths or is_new:
                 paths.setdefault(state.content, []).append(root + state.path)
         for name, content in self._unchanged(set(contents) - paths.keys()).items():
             paths[content] = [root + name]

@@ -9,6 +9,7 @@ from typing import Final
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.path_lists import RECOVERED, PathKind, PathState
+from greedw_daemon.whole_runs.remembered_paths import note_on_results
 from greedw_daemon.whole_runs.result_kinds import is_logger_link
 from greedw_daemon.whole_runs.staging import StagingArea
 from greedw_p2p.program_errors import format_names
@@ -77,6 +78,10 @@ class Receipt:
             yield f"The earlier content of {names} is in {self._shown(area.replaced)}"
         if area.log.exists():
             yield f"Its output is in {self._shown(area.log)}"
+        changes = (change for group in self._plan.groups for change in group)
+        new = (c.new for c in changes if not (c.is_replacement or c.new.path in self._places))
+        if note := note_on_results((state.name, self._shown(state.name)) for state in new):
+            yield f"note: {note}"
         yield from (f"warning: {text}" for text in self._warnings())
 
     def _warnings(self) -> Iterator[str]:

@@ -10,8 +10,9 @@ The search reads a file's start and end, and does not decompress.
 import json
 import os
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from greedw_daemon.whole_runs.directories import HOSTED
@@ -20,10 +21,13 @@ from greedw_p2p.program_errors import format_names
 
 _END_BYTES: Final = 4 * MIB
 _UNSEARCHED: Final = (
-    b".bmp", b".dcm", b".flac", b".gif", b".ipynb", b".jpeg", b".jpg", b".mp3", b".mp4", b".o",
-    b".ogg", b".png", b".pyc", b".so", b".tif", b".tiff", b".wav", b".webp",
+    b".bmp", b".dcm", b".flac", b".gif", b".ipynb", b".jpeg", b".jpg", b".log", b".mp3", b".mp4",
+    b".o", b".ogg", b".png", b".pyc", b".so", b".tif", b".tiff", b".wav", b".webp", b"/mlmodel",
 )  # fmt: skip
 """A path in these files only describes how they were made."""
+
+_RESUMED: Final = (".ckpt", ".db", ".sqlite", ".sqlite3")
+_NOTED_FILES_MAX: Final = 4
 
 _ANY_ROOT: Final = re.compile(rb"/%b/(?:projects/[\w-]+|[\w-]+\.\w+)/files(?=/)" % HOSTED.encode())
 _PATH_CHARACTER: Final = re.compile(rb"[\w.~})-]")
@@ -87,15 +91,14 @@ class RememberedPaths:
         read = sorted(filter(self._is_read, names))
         if not read:
             return ""
-        shown = format_names([os.fsdecode(os.path.relpath(one, self._working)) for one in read])
         path = self._found[read[0]]
+        names = [os.fsdecode(os.path.relpath(one, self._working)) for one in read]
+        others = f"The same holds for {format_names(names[1:])}. " if names[1:] else ""
         where = "an earlier run on another device" if path == _ANOTHER_COPY else os.fsdecode(path)
-        verb = "has" if len(read) == 1 else "have"
         return (
-            f"{shown} {verb} absolute paths of {where}, which do not lead to this run's copy of "
-            "the project. Files at those paths may be missing or outdated, and results there do "
-            "not return with the run. Store relative paths, or let a run on this device create the "
-            "file again, and stay on that device"
+            f"{names[0]} has absolute paths of {where}, which do not lead to this run's copy of "
+            f"the project. {others}Files at those paths may be missing or outdated, and results "
+            f"there do not return with the run. {_advice(read[0])}"
         )
 
     def _is_read(self, name: bytes) -> bool:
@@ -105,6 +108,36 @@ class RememberedPaths:
             return True
         is_replaced = status.st_ino != self._inodes[name]
         return is_replaced or status.st_atime_ns != _UNREAD_NS or not self._has_access_times
+
+
+def note_on_results(files: Iterable[tuple[str, str]]) -> str:
+    """Return a note if a new database or checkpoint has the host's paths; may be empty.
+
+    ``files`` has the path of each result, and its name for the user.
+    """
+    candidates = (file for file in files if file[0].endswith(_RESUMED))
+    for path, name in islice(candidates, _NOTED_FILES_MAX):
+        with suppress(OSError):
+            if _ANY_ROOT.search(_read_ends(os.fsencode(path))):
+                return (
+                    f"{name} has absolute paths of the host's copy, which are valid only in runs "
+                    f"on that device. {_advice(os.fsencode(path))}"
+                )
+    return ""
+
+
+def _advice(path: bytes) -> str:
+    if path.endswith(b".ckpt"):
+        return (
+            "Lightning forgets its best checkpoint if it resumes at another path, so resume on the "
+            "device that has written the file. Loading only the weights is safe"
+        )
+    if path.endswith(b"/mlflow.db"):
+        return (
+            "For MLflow's artifacts on all machines, use a tracking server, or: export "
+            "MLFLOW_TRACKING_URI=mlruns MLFLOW_ALLOW_FILE_STORE=true"
+        )
+    return "Store relative paths, or create and use the file on one device"
 
 
 def _read_ends(path: bytes) -> bytes:

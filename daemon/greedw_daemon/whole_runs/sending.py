@@ -9,9 +9,8 @@ from functools import partial
 from typing import Final
 
 from greedw_daemon.checkpoints.files import make_parents
-from greedw_daemon.cluster.state_files import Reserve
+from greedw_daemon.cluster.state_files import Reserve, remove_tree
 from greedw_daemon.jobs.resumption import new_job_id
-from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.whole_runs.context import RetriedWork, WholeRunContext, Work, entries_of
 from greedw_daemon.whole_runs.directories import (

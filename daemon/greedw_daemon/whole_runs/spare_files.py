@@ -17,8 +17,8 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.store.entries import Entry, Kind
-from greedw_daemon.store.local import remove_tree
 from greedw_daemon.store.project_copies import remove_empty_directories, scan
 from greedw_daemon.whole_runs.directories import HOSTED, RELEASED_FILE, RunResults
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
@@ -98,6 +98,17 @@ class SpareFiles:
 
     def _new_path(self) -> Path:
         return self._state_dir / _DIRECTORY / f"{self._key}.{secrets.token_hex(6)}"
+
+
+def unlisted_files(run: RunResults) -> list[Path]:
+    """Return the files in a released directory that have not come home."""
+    listed = {state.path: state for state in _listed(run)}
+    root = bytes(run.files)
+    return [
+        Path(os.fsdecode(root + name))
+        for name, status in scan(root)
+        if _is_unlisted(root + name, status, listed.get(name))
+    ]
 
 
 def give_up(run: RunResults, *, keeps_spare: bool) -> None:

@@ -6,6 +6,7 @@ attempt whose supervisor has died.
 """
 
 import errno
+import gc
 import os
 import shlex
 import signal
@@ -44,6 +45,8 @@ _NOT_FOUND: Final = 127
 _NOT_EXECUTABLE: Final = 126
 _RETRY_S: Final = 2.0
 _POLL_S: Final = 0.1
+_YOUNG_OBJECTS_MAX: Final = 10**6
+"""At Python's default, garbage collections take a third of the time for a large project."""
 
 
 class _AttemptSupervisor:
@@ -193,6 +196,7 @@ def main(directory: str, submission: str, *interpreters: str) -> None:
     """Supervise one attempt."""
     # The command would inherit a signal that the daemon's starter has ignored.
     signal.signal(signal.SIGINT, lambda _number, _frame: None)
+    gc.set_threshold(_YOUNG_OBJECTS_MAX)
     files = HostedFiles(Path(directory))
     supervisor = _AttemptSupervisor(files, unpack(bytes.fromhex(submission), Submission))
     supervisor.record(supervisor.execute(*interpreters) if interpreters else supervisor.recover())

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.jobs.job_environment import JobEnvironment
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.hosting.context import RankContext
@@ -24,7 +25,6 @@ from greedw_daemon.ranks.hosting.process import (
 )
 from greedw_daemon.ranks.hosting.socket_server import Client
 from greedw_daemon.ranks.hosting.summation import Summation, input_region, load_kernels
-from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.gpus import installed_gpus, is_cpu_only, isolate_gpu
 from greedw_daemon.system.tasks import TaskSet

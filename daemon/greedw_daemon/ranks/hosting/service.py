@@ -6,13 +6,13 @@ import random
 from functools import partial
 from typing import Final
 
+from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.data_plane.plane import DataPlane
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.hosting.context import RankContext
 from greedw_daemon.ranks.hosting.launch import SCRATCH_PREFIX, HostedLaunch
 from greedw_daemon.ranks.hosting.socket_server import Client, SocketServer
 from greedw_daemon.store.entries import PACKED, data_entry, program_entry, working_copy_entry
-from greedw_daemon.store.local import remove_tree
 from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.gpus import uses_gpu
 from greedw_daemon.system.tasks import TaskSet
