@@ -44,6 +44,9 @@ ENDED_KEPT: Final = 250
 _DELIVERY_MODULE: Final = "greedw_daemon.whole_runs.delivery"
 _POLL_S: Final = 0.05
 _EXIT_S: Final = 10.0
+_ATTACHED_DELIVERY_S: Final = 1.0
+"""Time in which a waiting command usually delivers, without a second process beside it."""
+
 _TRANSFERS_MAX: Final = 2
 """A laptop that wakes after a sweep finds hundreds of results at once."""
 
@@ -196,11 +199,14 @@ class RunSender:
 
     async def _deliver(self, run: SentRun) -> None:
         state_dir, submission = self._context.state_dir.absolute(), run.order.submission
-        if (await asyncio.to_thread(read_command, state_dir, submission)).user != os.geteuid():
+        command = await asyncio.to_thread(read_command, state_dir, submission)
+        if command.user != os.geteuid():
             raise DaemonError(
                 "the daemon's user cannot write to the project",
                 hint=f"to deliver the results: greedw run --attach {run.id}",
             )
+        if not command.is_detached:
+            await asyncio.sleep(_ATTACHED_DELIVERY_S)
         arguments = state_dir, run.id, str(run.order.attempt.number), pack(submission).hex()
         async with self._deliveries:
             process = await asyncio.create_subprocess_exec(
