@@ -106,6 +106,17 @@ def test_change_with_the_same_size_and_modification_time_is_found(
     assert content_of(table) == hash_file(str(table)) != before
 
 
+def test_large_file_that_was_just_written_is_read_only_once(
+    table: Path, reads: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(data_digests, "_AWAITED_BYTES_MIN", 1)
+    monkeypatch.setattr(file_cache, "SETTLED_NS", 10**15)
+    waits = Mock(side_effect=lambda _: monkeypatch.setattr(file_cache, "SETTLED_NS", 0))
+    monkeypatch.setattr(data_digests, "time", Mock(sleep=waits))
+    assert content_of(table) == content_of(table)
+    assert (reads.call_count, waits.call_count) == (1, 1)
+
+
 @pytest.mark.usefixtures("reads")
 def test_change_during_the_read_is_found(table: Path) -> None:
     def change(_: int) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from greedw_cli.scripts.command.whole import earlier_runs
 from greedw_daemon.store.packs import locate
 from greedw_p2p.shipping.manifest import hash_file
 
@@ -130,6 +131,22 @@ def test_new_environment_is_no_result_but_a_model_beside_it_is(office):
     assert "1 file has arrived" in done.err
     assert "warning" not in done.err
     assert sorted(map(str, Path().rglob("*"))) == ["env", "env/model", "train.py"]
+
+
+def test_new_results_that_are_most_of_the_project_get_one_note(office, monkeypatch):
+    monkeypatch.setattr(earlier_runs, "_LARGE_RESULTS_BYTES", 10**6)
+
+    def notes():
+        sizes = {str(path): path.stat().st_size for path in Path.cwd().iterdir()}
+        runs = earlier_runs.EarlierRuns(office.laptop.state_dir, os.getcwd())
+        return list(runs.notes(b"", sizes))
+
+    finished(office.run(LARGE % ("model", "model")))
+    (note,) = notes()
+    assert "2.0 MB of the project are new results" in note
+    for receipt in office.laptop.state_dir.glob("sent/*/*/receipt"):
+        os.utime(receipt, (0, 0))
+    assert not notes()
 
 
 def test_only_another_task_gets_a_note_on_the_open_runs(office):

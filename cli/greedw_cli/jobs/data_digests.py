@@ -8,16 +8,20 @@ A stale digest would make the other machines train on old data. Besides the rule
 """
 
 import os
+import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at, sync_file_system
-from greedw_p2p.shipping.file_cache import FileCache
+from greedw_p2p.shipping.file_cache import SETTLED_NS, FileCache
 from greedw_p2p.shipping.manifest import FileContent, hash_file
 
 _SINGLE_FLUSHES_MAX: Final = 64
 """After this many files, their whole file system is flushed once."""
+
+_AWAITED_BYTES_MIN: Final = 10**9
+"""Reading such a file again in the next run would take longer than the wait."""
 
 
 class DataDigests:
@@ -25,7 +29,9 @@ class DataDigests:
 
     def __init__(self, project: str, on_progress: Callable[[int], None]) -> None:
         """``on_progress`` receives the number of bytes that were read or skipped."""
-        self._cache: Final = FileCache("digests", project)
+        self._project: Final = project
+        self._cache = FileCache("digests", project)
+        self._has_waited = False
         self._on_progress: Final = on_progress
         self._change_times: Final[dict[int, ChangeTimes]] = {}
         self._flushes: Final = Counter[int]()
@@ -39,6 +45,8 @@ class DataDigests:
         if digest := self._cache.get(path, status):
             self._on_progress(status.st_size)
             return FileContent(digest, status.st_size)
+        if status.st_size >= _AWAITED_BYTES_MIN and not self._cache.accepts(status):
+            self._wait_until_settled()
         is_cacheable = self._cache.accepts(status) and self._flush(path, status.st_dev)
         with open(path, "rb", buffering=0) as file:
             # A link or a parent directory may have been replaced in the meantime.
@@ -51,6 +59,15 @@ class DataDigests:
     def close(self) -> None:
         """Save the new digests."""
         self._cache.close()
+
+    def _wait_until_settled(self) -> None:
+        """Let the cache accept a file that has just been written, such as a run's result."""
+        if not self._has_waited:
+            self._has_waited = True
+            self._cache.close()
+            time.sleep(SETTLED_NS / 1e9)
+            self._cache = FileCache("digests", self._project)
+            self._flushes.clear()
 
     def _reliable_status(self, path: str) -> os.stat_result | None:
         status = os.stat(path)

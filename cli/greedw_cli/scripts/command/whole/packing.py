@@ -130,18 +130,12 @@ class PackedRun:
         digests = DataDigests(self._project, progress.add)
         with reporting_wait(progress.describe), closing(digests):
             states = {path: PathState.read(path, digests.content_of) for path in self._files.sizes}
-        sendable = {PathKind.FILE, PathKind.DIRECTORY, PathKind.LINK}
-        states = {path: state for path, state in states.items() if state.kind in sendable}
-        self._add_frame(states)
-        listed = PathList.of(states.values())
-        # The store's names have limits that a user's paths need not meet, and serve only messages.
-        files = {f"{os.path.basename(one[0])} ({n})": one for n, one in enumerate(listed.files())}
-        manifest = DataManifest(
-            tuple(ManifestFile(os.fsencode(name), content) for name, (_, content) in files.items())
-        )
-        contents = {PATHS_FILE: pack(listed), MANIFEST_FILE: pack(manifest)}
-        packed = bundle.pack(bundle.Bundle(PATHS_FILE, contents))
-        upload_packed(client, packed, manifest, lambda name: files[name][0])
+        with reporting_wait(lambda: f"packing the list of {len(states):,} paths"):
+            sendable = {PathKind.FILE, PathKind.DIRECTORY, PathKind.LINK}
+            sent = {path: state for path, state in states.items() if state.kind in sendable}
+            self._add_frame(sent)
+            packed, manifest, paths = _packed_list(PathList.of(sent.values()))
+        upload_packed(client, packed, manifest, paths.__getitem__)
         return StoredBytes(bundle.digest_of(packed), len(packed))
 
     def upload_command(self, client: ControlClient) -> StoredBytes:
@@ -271,6 +265,18 @@ class PackedRun:
                     f"if the command sets {GPUS_VARIABLE}, it may take the GPU of another run on "
                     f"{host.name}. Leave that variable to greedw"
                 )
+
+
+def _packed_list(listed: PathList) -> tuple[bytes, DataManifest, dict[str, str]]:
+    """Return a project's program, its manifest, and the path for each name in that."""
+    # The store's names have limits that a user's paths need not meet, and serve only messages.
+    files = {f"{os.path.basename(one[0])} ({n})": one for n, one in enumerate(listed.files())}
+    manifest = DataManifest(
+        tuple(ManifestFile(os.fsencode(name), content) for name, (_, content) in files.items())
+    )
+    contents = {PATHS_FILE: pack(listed), MANIFEST_FILE: pack(manifest)}
+    packed = bundle.pack(bundle.Bundle(PATHS_FILE, contents))
+    return packed, manifest, {name: path for name, (path, _) in files.items()}
 
 
 def _existing_directory(path: str) -> str:
