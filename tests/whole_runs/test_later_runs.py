@@ -161,6 +161,9 @@ def test_only_another_task_gets_a_note_on_the_open_runs(office):
     assert not has_note("train.py", "pass", "--lr", "0.1")
     assert has_note("score.py", "pass")
     assert has_note("train.py", "pass", "--mode", "eval")
+    modules = (["-m", "lab.fit", "1"], ["-m", "lab.fit", "2"], ["-m", "lab.score"])
+    first, second, other = (earlier_runs.task_of((), words) for words in modules)
+    assert first == second != other
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])

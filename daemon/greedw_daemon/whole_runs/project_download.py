@@ -116,7 +116,7 @@ class ProjectDownload:
         self._order = order
         self._context = context
         self._copy: ProgramDataCopy | None = None
-        self._step = ""
+        self._source = ""
         self._is_stored = False
 
     def activity(self) -> str:
@@ -124,7 +124,7 @@ class ProjectDownload:
         if (copy := self._copy) is None:
             return "the list of its files"
         done = copy.missing_bytes - copy.remaining_bytes
-        return f"{self._step}: {share_text(done, copy.missing_bytes)}"
+        return f"its files: {share_text(done, copy.missing_bytes)}{self._source}"
 
     async def complete(self, own: OwnFiles, *, may_rely: bool) -> bool:
         """Provide all contents, and return whether the store has all of them.
@@ -180,7 +180,7 @@ class ProjectDownload:
 
         # The origin sends the files that a command has changed meanwhile.
         with suppress(OSError, WrongContentError):
-            async with self._storing(copy, "the files of its earlier runs"):
+            async with self._storing(copy, ", from its earlier runs"):
                 for first, nbytes in copy.ranges:
                     for start in range(first, first + nbytes, READ_BYTES):
                         await asyncio.to_thread(
@@ -191,15 +191,15 @@ class ProjectDownload:
         context, origin = self._context, self._order.attempt.origin
         if copy.remaining_bytes and origin == context.me.node:
             raise DataSetError("its files are no longer stored", hint="submit the run again")
-        async with self._storing(copy, "its files"):
+        async with self._storing(copy, ""):
             download = DataDownload(context.fetch, origin, is_busy=lambda: False)
             key = file_key(data_entry(copy.program), STREAM)
             await download.run(key, copy.stream_bytes, copy.ranges, copy.write, lambda: None)
 
     @asynccontextmanager
-    async def _storing(self, copy: ProgramDataCopy, step: str) -> AsyncGenerator[None]:
+    async def _storing(self, copy: ProgramDataCopy, source: str) -> AsyncGenerator[None]:
         store = self._context.store
-        self._copy, self._step = copy, step
+        self._copy, self._source = copy, source
         with store.pinning(*copy.packs):
             await asyncio.to_thread(copy.reserve)
             yield

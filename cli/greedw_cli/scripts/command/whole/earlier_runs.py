@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -26,13 +27,16 @@ _STAGE: Final = re.compile(
 )
 """An argument with which one script does other work than its training."""
 
+_BEFORE_TARGET: Final = frozenset({"-m", "make"})
 _LARGE_RESULTS_BYTES: Final = 10**9
 
 
 def task_of(scripts: Sequence[bytes], words: Sequence[str]) -> bytes:
     """Return a value that the runs of a sweep share."""
     stages = sorted({found[1] for word in words if (found := _STAGE.fullmatch(word))})
-    return b"\0".join([*(scripts or map(os.fsencode, words[:1])), *map(os.fsencode, stages)])
+    targets = [word for before, word in pairwise(words) if before in _BEFORE_TARGET]
+    program = scripts or map(os.fsencode, (*words[:1], *targets[:1]))
+    return b"\0".join([*program, *map(os.fsencode, stages)])
 
 
 class EarlierRuns:
