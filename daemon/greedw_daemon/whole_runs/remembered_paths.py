@@ -92,11 +92,11 @@ class RememberedPaths:
         if not read:
             return ""
         path = self._found[read[0]]
-        names = [os.fsdecode(os.path.relpath(one, self._working)) for one in read]
-        others = f"The same holds for {format_names(names[1:])}. " if names[1:] else ""
+        first, *rest = [os.fsdecode(os.path.relpath(one, self._working)) for one in read]
+        others = f"The same holds for {format_names(rest)}. " if rest else ""
         where = "an earlier run on another device" if path == _ANOTHER_COPY else os.fsdecode(path)
         return (
-            f"{names[0]} has absolute paths of {where}, which do not lead to this run's copy of "
+            f"{first} has absolute paths of {where}, which do not lead to this run's copy of "
             f"the project. {others}Files at those paths may be missing or outdated, and results "
             f"there do not return with the run. {_advice(read[0])}"
         )
