@@ -8,7 +8,7 @@ left out.
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -16,7 +16,6 @@ from typing import Final
 from greedw_p2p.limits import MIB
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX
-from greedw_p2p.shipping.credentials import CredentialCheck
 from greedw_p2p.shipping.exclusions import PathExclusions, is_environment, is_hidden_or_generated
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.file_selection import parents_of
@@ -77,11 +76,10 @@ def select_data(
     entries = [path for project in projects for path in _inputs_in(project)]
     likely = [*named, *(path for path in entries if os.path.basename(path) in mentioned)]
     others = sorted(set(entries) - set(likely))
-    with closing(CredentialCheck(os.getcwd())) as check:
-        selector = _DataSelector(PathExclusions(rule_directories(os.getcwd(), *projects), check))
-        selector.add_named(named, given)
-        selector.add(likely, _FILES_MAX, ABSOLUTE_BYTES_MAX)
-        selector.add(others, _UNMENTIONED_FILES_MAX, _UNMENTIONED_BYTES_MAX)
+    selector = _DataSelector(PathExclusions(rule_directories(os.getcwd(), *projects)))
+    selector.add_named(named, given)
+    selector.add(likely, _FILES_MAX, ABSOLUTE_BYTES_MAX)
+    selector.add(others, _UNMENTIONED_FILES_MAX, _UNMENTIONED_BYTES_MAX)
     return selector.sizes
 
 
