@@ -6,6 +6,7 @@ torchrun --nproc-per-node 2 real_lora_trainer.py --steps 70 --accumulation 1
 
 import argparse
 import gzip
+import os
 import time
 from importlib.resources import files
 from pathlib import Path
@@ -106,9 +107,10 @@ def run(trainer, checkpoint=None):
     trainer.train(resume_from_checkpoint=checkpoint)
     trainer.evaluate()
     if torch.distributed.is_initialized():
-        # A rank can hang if it frees its process group right after a collective.
         torch.distributed.barrier()
-        torch.distributed.destroy_process_group()
+        # A rank sometimes hangs while it frees its process group, even after a barrier. Omitting
+        # the interpreter's shutdown also favors torchrun, by less than a second.
+        os._exit(0)
 
 
 if __name__ == "__main__":
