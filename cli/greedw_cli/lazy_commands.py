@@ -121,9 +121,17 @@ def _escaping_usage_errors() -> Generator[None]:
         # Duck typing: depending on typer's version, these errors derive from a class in click or in
         # typer.
         if format_message := getattr(error, "format_message", None):
-            message = escape_controls(format_message())
+            message = escape_controls(format_message()) + _order_hint(error)
             patches.replace(error, "format_message", lambda: message)
         raise
+
+
+def _order_hint(error: Exception) -> str:
+    """Return advice for an unknown option of ``greedw run``, which is usually the script's."""
+    command = getattr(getattr(error, "ctx", None), "info_name", "")
+    if command != "run" or type(error).__name__ != "NoSuchOption":
+        return ""
+    return "\nThe script's own options go after its name."
 
 
 def lazy_group(commands: Mapping[str, LazyCommand]) -> type[LazyGroup]:

@@ -138,11 +138,11 @@ def wait_for_jobs(machine: Machine, condition: Callable[[dict], bool]) -> None:
         time.sleep(5)
 
 
-def assert_sweep_finished_on_both(table: str, project: Path) -> None:
+def assert_sweep_finished_on_both(table: str, results: Path) -> None:
     rows = re.findall(r"(?m)^train-\w+ +finished +(\w+) .*--lr (\S+).*accuracy: \d", table)
     assert sorted(rate for _, rate in rows) == list(RATES)
     assert {host for host, _ in rows} == set(NAMES)
-    assert all((project / "runs" / rate / "checkpoint.pt").exists() for rate in RATES)
+    assert all((results / rate / "checkpoint.pt").exists() for rate in RATES)
 
 
 def wait_until(machine: Machine, command: str) -> None:
@@ -198,7 +198,7 @@ def test_readme_sweeps_and_hands_over(machines: list[Machine], groups: dict[str,
 
     assert "all 4 replicas are identical" in shown[demo]
     project = attic.files / "greedw-p2p" / "examples" / "spirals"
-    assert_sweep_finished_on_both(shown[FOLLOW], project)
+    assert_sweep_finished_on_both(shown[FOLLOW], project / "sweep")
     assert "The job continues the training after step" in shown[EXAMPLE]
     type_line(attic, "greedw status")
     type_line(attic, "greedw stop")
@@ -216,7 +216,7 @@ def test_tutorial_trains_on_both(machines: list[Machine], groups: dict[str, CpuG
 
     project = attic.files / "examples" / "spirals"
     assert float(re.findall(r"accuracy: (\S+)", shown[FIRST_RUN])[-1]) > 0.9
-    assert_sweep_finished_on_both(shown[FOLLOW], project)
+    assert_sweep_finished_on_both(shown[FOLLOW], project / "runs")
     evaluated = re.findall(r"runs/(\S+): test accuracy", shown[EVALUATION])
     assert sorted(evaluated) == [*RATES, "first", "longer"]
     assert (project / "runs" / "both" / "checkpoint.pt").exists()

@@ -1,6 +1,7 @@
 """Several runs are submitted, listed, stopped, resumed and awaited together."""
 
 import re
+import shutil
 import time
 from pathlib import Path
 
@@ -25,6 +26,8 @@ from greedw_p2p.whole_runs.records import (
 )
 from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 from tests.whole_runs.conftest import WAIT_S
+
+WITHOUT_RUNS = shutil.ignore_patterns("greedw-runs")
 
 
 @pytest.mark.parametrize(
@@ -75,6 +78,29 @@ def test_stop_of_a_sweep_starts_no_run_and_resume_restarts_all(office, is_origin
 
 
 @pytest.mark.slow
+def test_pattern_omits_the_runs_of_another_project(office, tmp_path, monkeypatch):
+    first_project = Path.cwd()
+    first = office.detach("gate('go')")
+    monkeypatch.chdir(shutil.copytree(first_project, tmp_path / "second", ignore=WITHOUT_RUNS))
+    second = office.detach("gate('go')")
+
+    done = office.greedw("stop", "train-*")
+    assert f"other projects: {first} ({first_project})" in done.err
+    office.wait_for(second, "stopped")
+    office.wait_for(first, "running")
+
+    monkeypatch.chdir(tmp_path)
+    assert office.greedw("stop", "train-*").code == 0
+    office.wait_for(first, "stopped")
+
+    monkeypatch.chdir(first_project)
+    office.open("go")
+    assert office.greedw("resume", "--detach", "train-*").out.split() == [first]
+    office.wait_for(first, "finished")
+    assert office.status(second)["state"] == "stopped"
+
+
+@pytest.mark.slow
 def test_stop_without_an_id_ends_a_run_only_on_its_origin_or_its_host(own_office):
     office = own_office("shed")
     run = office.detach("gate('go')")
@@ -108,6 +134,8 @@ def test_follow_waits_for_all_runs_and_fails_with_one(office):
 def test_later_submissions_print_only_their_place_and_new_notes(office):
     for name in (".gitignore", ".settings"):
         Path(name).write_text("x")
+    Path(".tools").mkdir()
+    Path(".tools/pyvenv.cfg").touch()
     first = office.run("gate('go')", "--detach")
     office.reach("go")
     second = office.run("pass", "--detach")

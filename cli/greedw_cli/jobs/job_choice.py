@@ -1,9 +1,11 @@
 """Select a job by a prefix of its id, or default to the running job."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Final
 
+from greedw_cli.console import print_stderr
 from greedw_cli.daemon import read_status
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.control import calls
@@ -43,11 +45,16 @@ def names_several(given: Sequence[str]) -> bool:
 
 
 def choose_several(
-    known: NodeDetails, given: Sequence[str], is_eligible: Callable[[RunStatus], bool], action: str
+    known: NodeDetails,
+    given: Sequence[str],
+    is_eligible: Callable[[RunStatus], bool],
+    action: str,
+    other_projects: Mapping[str, Path],
 ) -> tuple[list[RunStatus], list[JobDetails]]:
     """Return the runs that ids, prefixes and patterns name, and the jobs that have no run.
 
-    A pattern matches only the eligible runs that were submitted on this machine.
+    A pattern matches only the eligible runs that were submitted on this machine, except those that
+    are keys of ``other_projects``.
 
     Raises:
         DaemonError: a word matches nothing, or is an ambiguous prefix (exit code 2).
@@ -56,12 +63,8 @@ def choose_several(
     jobs: dict[str, JobDetails] = {}
     for word in given:
         if _is_pattern(word):
-            own = [run for run in known.runs if run.is_local and fnmatchcase(run.id, word)]
-            if not any(map(is_eligible, own)):
-                raise DaemonError(
-                    f"{word!r} matches no run of this machine that can be {action}", hint=_LIST_HINT
-                )
-            chosen.update(run.id for run in own if is_eligible(run))
+            eligible = [run.id for run in known.runs if run.is_local and is_eligible(run)]
+            chosen.update(_matches(word, eligible, action, other_projects))
         elif (run := known.run_named(word)) is not None:
             chosen.add(run.id)
         else:
@@ -69,6 +72,24 @@ def choose_several(
             job = choose_job(known.jobs, word)
             jobs[job.id] = job
     return [run for run in known.runs if run.id in chosen], list(jobs.values())
+
+
+def _matches(
+    pattern: str, eligible: Sequence[str], action: str, other_projects: Mapping[str, Path]
+) -> list[str]:
+    matches = [name for name in eligible if fnmatchcase(name, pattern)]
+    own = [name for name in matches if name not in other_projects]
+    omitted = [f"{name} ({other_projects[name]})" for name in matches if name not in own]
+    omission = f"the pattern omits the runs of other projects: {format_names(omitted)}"
+    if not own:
+        raise DaemonError(
+            f"{pattern!r} matches no run of this {'project' if omitted else 'machine'} "
+            f"that can be {action}",
+            hint=omission if omitted else _LIST_HINT,
+        )
+    if omitted:
+        print_stderr(f"note: {omission}")
+    return own
 
 
 def _is_pattern(word: str) -> bool:

@@ -223,8 +223,7 @@ def _compared(runs: Sequence[RunStatus]) -> Iterator[tuple[str, Arguments]]:
     if not any(different):
         different = [own[1:] or own for own in parts]  # the id has the script's name
     for run, own in zip(runs, different, strict=True):
-        pairs = (part.lstrip("-").replace(" ", "=", 1) if part[:1] == "-" else part for part in own)
-        forms = [run.command, " ".join(own), " ".join(pairs)]
+        forms = [run.command, " ".join(own), " ".join(map(_pair_of, own))]
         if len(runs) > 1:
             forms.append(" ".join(map(_value_of, own)))
         yield run.id, Arguments(runs[0].id, tuple(map(single_line, forms)))
@@ -235,7 +234,7 @@ def _without_derived(rows: list[list[str]]) -> list[list[str]]:
     for name in reversed(dict.fromkeys(_name_of(part) for row in rows for part in row)):
         rest = [[part for part in row if _name_of(part) != name] for row in rows]
         repeats = all(
-            any(_value_of(one) in part for one in kept)
+            any(_is_derived(part, one) for one in kept)
             for row, kept in zip(rows, rest, strict=True)
             for part in row
             if part not in kept
@@ -243,6 +242,17 @@ def _without_derived(rows: list[list[str]]) -> list[list[str]]:
         if repeats and len(set(map(tuple, rest))) == len(set(map(tuple, rows))):
             rows = rest
     return rows
+
+
+def _is_derived(part: str, origin: str) -> bool:
+    """A path may be named after a value, but a value is not chosen after a path."""
+    return _value_of(origin) in part and (os.sep in part or os.sep not in origin)
+
+
+def _pair_of(part: str) -> str:
+    """Shorten ``--lr 0.1`` to ``lr=0.1``. A value of several words stays behind its option."""
+    is_simple_option = part.startswith("-") and part.count(" ") <= 1
+    return part.lstrip("-").replace(" ", "=") if is_simple_option else part
 
 
 def _name_of(part: str) -> str:

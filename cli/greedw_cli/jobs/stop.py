@@ -19,6 +19,7 @@ from greedw_cli.jobs.job_choice import (
     require_one_whole_run,
 )
 from greedw_cli.jobs.jobs import STOP_TIMEOUT_S
+from greedw_cli.jobs.project_runs import other_projects
 from greedw_cli.jobs.run_text import running_ranks
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_cli.waiting import reporting_wait
@@ -57,7 +58,7 @@ def stop(
             show_default=False,
             help=(
                 "Ids of jobs or runs, prefixes of them, or a quoted pattern such as 'train-*' for "
-                "this machine's runs. Default: the running one."
+                "this project's runs. Default: the running one."
             ),
         ),
     ] = None,
@@ -122,7 +123,7 @@ def _default_run(known: NodeDetails) -> RunStatus | None:
     if len(runs) > 1:
         raise DaemonError(
             "more than one run has not ended",
-            hint=f"specify one of: {_names(runs)}. To stop all of this machine's: greedw stop '*'",
+            hint=f"specify one of: {_names(runs)}. To stop all of this project's: greedw stop '*'",
             exit_code=Exit.WRONG_USAGE,
         )
     return next(iter(runs), None)
@@ -141,8 +142,9 @@ def _stop_several(client: ControlClient, state_dir: Path, given: Sequence[str]) 
     known = current_runs(client)
     # The job of a shared training outlives a script that is killed.
     active = {job.run: job for job in known.jobs if not job.state.has_ended}
+    elsewhere = other_projects(state_dir, known.runs)
     runs, jobs = choose_several(
-        known, given, lambda run: not run.has_ended or run.id in active, "stopped"
+        known, given, lambda run: not run.has_ended or run.id in active, "stopped", elsewhere
     )
     chosen = [active.get(run.id, run) if run.has_ended else run for run in reversed(runs)] + jobs
     if ended := [one.id for one in chosen if _has_ended(one)]:

@@ -6,6 +6,7 @@ import re
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Final, Self
 
@@ -23,6 +24,8 @@ _PYTHON_SHEBANG: Final = re.compile(rb"#!(?:/bin/sh\n'''exec')?.*?([^\s'\"]*pyth
 """Installers write the form with ``sh`` if the interpreter's path is long or has spaces."""
 
 _HEAD_BYTES: Final = 4096
+_SCRIPT_SUFFIXES: Final = ".py", ".sh", NOTEBOOK_SUFFIX
+_SIMILARITY_MIN: Final = 0.75
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,7 @@ class UserCommand:
             return cls(tuple(words), ())
         option, target = _entry_of(arguments)
         if not option and not os.path.isfile(target):
-            raise ValueError(f"{target} is not a file")
+            raise ValueError(f"{target} is not a file{_suggestion(target)}")
         if not option and target.endswith(NOTEBOOK_SUFFIX):
             script, notes = write_script(target)
             arguments[arguments.index(target)] = script
@@ -102,6 +105,18 @@ def start_error(subject: str, error: OSError) -> DaemonError:
     return DaemonError(f"the {subject} cannot be started: {error.strerror}{name}")
 
 
+def _suggestion(path: str) -> str:
+    """Return a sentence that names a file with a similar name; empty if there is none."""
+    directory, name = os.path.split(path)
+    try:
+        names = os.listdir(directory or os.curdir)
+    except OSError:
+        return ""
+    files = [one for one in names if one != name and one.endswith(_SCRIPT_SUFFIXES)]
+    similar = get_close_matches(name, files, n=1, cutoff=_SIMILARITY_MIN)
+    return f". Did you mean {os.path.join(directory, similar[0])}?" if similar else ""
+
+
 def _is_beside(program: str, interpreter: str) -> bool:
     """Return whether a program is in the ``bin`` directory of an interpreter's environment."""
     return Path(program).parent.resolve() == Path(interpreter).parent.resolve()
@@ -111,7 +126,7 @@ def _python_script(name: str, interpreter: str, *, compares: bool) -> str:
     """Return the path of a Python file or a console script, or "" for another program."""
     search_path = os.pathsep.join([os.path.dirname(interpreter), *os.get_exec_path()])
     if (path := name if os.path.isfile(name) else shutil.which(name, path=search_path)) is None:
-        raise ValueError(f"{name} is not a file, and not a command on PATH")
+        raise ValueError(f"{name} is not a file, and not a command on PATH{_suggestion(name)}")
     try:
         with open(path, "rb") as file:
             head = file.read(_HEAD_BYTES)

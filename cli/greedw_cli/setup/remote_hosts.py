@@ -88,7 +88,7 @@ def set_up_hosts(
             node = nodes[installation.connection.host] = await _join(
                 installation, directory, options
             )
-            state = "a member" if node.state is NodeState.MEMBER else "waiting to be admitted"
+            state = "a member" if node.state is NodeState.MEMBER else "joining"
             message = f"the node {node.name} at {node.address} is {state}"
             if node.service:
                 message += ", and starts at boot"
@@ -302,10 +302,11 @@ class _Installer:
         hosts = list(self._group.installations)
         if not hosts or not (self.changes or consequences):
             return
-        print_stderr(f"To install: {self._build} from this machine, and its dependencies.")
-        width = max(map(len, hosts))
+        if self.changes:
+            print_stderr(f"To install: {self._build} from this machine, and its dependencies.")
+        width, unchanged = max(map(len, hosts)), f"has {self._build} already"
         for host in hosts:
-            print_stderr(f"  {host:<{width}}  {self.changes.get(host, 'is installed already')}")
+            print_stderr(f"  {host:<{width}}  {self.changes.get(host, unchanged)}")
         for line in consequences:
             print_stderr(line)
         confirm("these changes need your confirmation", "Make them?", assume_yes=assume_yes)

@@ -171,7 +171,7 @@ def _named_host(on: str, names: dict[NodeId, str], hosts: KnownHosts, choice: Ho
 
 def _obstacle(name: str, host: KnownHost | None) -> DaemonError:
     if host is None:
-        hint = "greedw status has the details"
+        hint = "if its daemon is not running, start it: greedw up HOST. greedw status has details"
         return DaemonError(f"{name} is not connected", hint=hint, exit_code=Exit.UNREACHABLE)
     return forbidden_host(name)
 

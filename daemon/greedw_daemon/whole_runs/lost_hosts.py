@@ -54,6 +54,7 @@ def silent_host_wait(run: SentRun, context: WholeRunContext) -> str:
             parts.append(f"After an eviction, `greedw jobs {run.id}` says how to continue.")
     if run.order.goal is not Goal.STOP:
         parts += _job_advice(files, run)
+    parts.append("After a reboot without systemd, `greedw up HOST` starts its daemon.")
     if context.has_quorum():
         parts.append(f"If that machine is gone for good: greedw evict {run.host}")
     else:

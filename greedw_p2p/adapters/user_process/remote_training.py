@@ -491,7 +491,7 @@ class RemoteTraining:
         if why is _RETURN and not follower.is_outdated:
             print_note(
                 f"after step {self.step:,} the script computes its own steps, because the "
-                "cluster is not faster"
+                "cluster is not faster. It returns to the cluster if that changes"
             )
             return
         text = why.describe(self.step)

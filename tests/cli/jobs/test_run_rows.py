@@ -66,11 +66,17 @@ def test_sweep_keeps_its_rates_and_results_in_80_columns_with_open_runs_first():
         (["lr=0.1 run.dir=out/0.1", "lr=0.2 run.dir=out/0.2"], "lr=0.1"),
         (["--lr 0.1 'a...", "--lr 0.2 'a..."], "--lr 0.1"),
         (["--lr 0.1"], "--lr 0.1"),
+        (["--lr 0.1 --out runs/0.1", "--out runs/first"], "lr=0.1 out=runs/0.1"),
     ],
 )
 def test_arguments_that_tell_runs_apart_survive(commands, expected):
     runs = [whole(n, command=f"train.py {one}", output=RESULT) for n, one in enumerate(commands)]
     assert f"3 min  {expected}  " in table(*runs)[1]
+
+
+def test_shell_command_keeps_its_option():
+    run = whole(1, command=f"sh -c 'python {COMMAND}'", output=RESULT)
+    assert "3 min  -c python train.py" in table(run, width=100)[1]
 
 
 def test_wide_terminal_has_the_whole_command():
@@ -125,15 +131,25 @@ def known(*runs):
     return replace(NodeDetails.of(status_with()), runs=runs)
 
 
-def chosen(*given):
+def chosen(*given, elsewhere=None):
     runs = whole(1), whole(2, "running"), replace(whole(3, "running"), is_local=False)
-    found, _ = choose_several(known(*runs), given, lambda run: not run.has_ended, "stopped")
+    found, _ = choose_several(
+        known(*runs), given, lambda run: not run.has_ended, "stopped", elsewhere or {}
+    )
     return [run.id for run in found]
 
 
 def test_pattern_chooses_only_eligible_runs_of_this_machine():
     assert chosen("train-*") == ["train-000002"]
     assert chosen("train-000003", "*", "train-000002") == ["train-000002", "train-000003"]
+
+
+def test_only_an_id_chooses_a_run_of_another_project():
+    elsewhere = {"train-000002": "/other"}
+    assert chosen("train-000002", "train-000003", elsewhere=elsewhere)[0] == "train-000002"
+    with pytest.raises(DaemonError, match="no run of this project") as raised:
+        chosen("train-*", elsewhere=elsewhere)
+    assert raised.value.hint.endswith("other projects: train-000002 (/other)")
 
 
 @pytest.mark.parametrize(

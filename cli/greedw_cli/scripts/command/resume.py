@@ -39,6 +39,7 @@ from greedw_cli.jobs.jobs import (
 )
 from greedw_cli.jobs.local_states import LocalStates
 from greedw_cli.jobs.program_environment import send_interpreter
+from greedw_cli.jobs.project_runs import other_projects
 from greedw_cli.jobs.run_waits import await_runs
 from greedw_cli.scripts.command.attachment import Attachment
 from greedw_cli.scripts.command.background import keeps_interpreter
@@ -72,7 +73,7 @@ def resume(
             show_default=False,
             help=(
                 "The id of a run or a job, or a prefix of it; or several runs, or a quoted pattern "
-                "such as 'train-*' for this machine's runs. Default: the newest one."
+                "such as 'train-*' for this project's runs. Default: the newest one."
             ),
         ),
     ] = None,
@@ -167,7 +168,9 @@ def resume(
 def _resume_several(
     client: ControlClient, state_dir: Path, given: Sequence[str], *, detach: bool, as_json: bool
 ) -> None:
-    runs, jobs = choose_several(current_runs(client), given, _is_resumable, "resumed")
+    known = current_runs(client)
+    elsewhere = other_projects(state_dir, known.runs)
+    runs, jobs = choose_several(known, given, _is_resumable, "resumed", elsewhere)
     if jobs:
         raise DaemonError(
             f"the job {jobs[0].id} belongs to no run",

@@ -132,7 +132,7 @@ def _leave_detached(
     place = _place_text(client, run, follower.place)
     is_first = notes.show(f"The run is {place}. {follower.commands}", key="commands")
     if len({one.is_local for one in chosen.hosts}) > 1 and host == chosen.machine:
-        notes.show(f"note: it pauses while this machine sleeps. To avoid that: --without {host}")
+        notes.show(f"note: runs on {host} pause while it sleeps. To avoid that: --without {host}")
     notes.store(state_dir, run)
     if is_first:
         print_line(run)

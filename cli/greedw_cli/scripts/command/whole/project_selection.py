@@ -125,7 +125,10 @@ class ProjectSelection:
         """Yield one phrase for each reason, with its paths."""
         groups = defaultdict[Omission, list[str]](list)
         for path, reason, _ in self._unsent():
-            if os.path.basename(path) not in _GIT_NAMES or path in self._used:
+            is_routine = os.path.basename(path) in _GIT_NAMES or os.path.isfile(
+                f"{path}/pyvenv.cfg"
+            )
+            if not is_routine or path in self._used:
                 groups[reason].append(self._shown(path))
         return (f"{format_names(names)} ({reason})" for reason, names in groups.items())
 
