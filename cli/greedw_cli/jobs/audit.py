@@ -46,6 +46,8 @@ def audit(
     else:
         for line in audit_lines(report, terms_of(selected.kind)):
             print_line(line)
+        for line in other_job_lines(jobs, selected):
+            print_line(line)
         if selected.state is JobStage.INTERRUPTED:
             print_line(f"unknown     rounds after {report.round:,}: {_other_member_hint(job_id)}")
     if not report.complete:
@@ -68,6 +70,14 @@ def _select_job(jobs: Sequence[JobDetails], given: str | None) -> JobDetails:
     return jobs[-1] if given is None else choose_job(jobs, given)
 
 
+def other_job_lines(jobs: Sequence[JobDetails], audited: JobDetails) -> Iterator[str]:
+    """Name the other jobs of a script's run, which has one for each hand-over."""
+    run = audited.run or audited.id
+    for job in jobs:
+        if job is not audited and (job.run or job.id) == run:
+            yield f"omitted     another job of this run: greedw jobs audit {job.id}"
+
+
 def _other_member_hint(job: str) -> str:
     return f"run greedw jobs audit {job} on another machine"
 
@@ -82,6 +92,8 @@ def audit_lines(report: AuditReport, terms: JobTerms = TRAINING) -> Iterator[str
             f"{_INDENT}resumed after {earlier_rounds} of {report.resumed_from}, which has its own "
             "audit"
         )
+    elif report.first_round > 1:
+        yield f"{_INDENT}this job and its audit begin with round {report.first_round:,}"
     if not report.known:
         yield f"{_INDENT}{_other_member_hint(report.job)}"
         return

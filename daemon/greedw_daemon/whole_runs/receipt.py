@@ -17,7 +17,7 @@ from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.sizes import format_size
 
-_CONFLICT: Final = "changed here since the submission, or had not been sent"
+_CONFLICT: Final = "changed here since the submission, maybe by another run, or had not been sent"
 _WRITTEN: Final = "is open for writing in a process on this machine"
 _PROTECTED: Final = "a run cannot change source or hidden files"
 _OUTSIDE: Final = "a run cannot write outside the project"

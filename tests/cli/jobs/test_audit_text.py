@@ -1,10 +1,11 @@
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
-from greedw_cli.jobs.audit import audit_lines
+from greedw_cli.jobs.audit import audit_lines, other_job_lines
 from greedw_cli.jobs.job_text import RANKING
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
@@ -64,6 +65,18 @@ def test_complete_audit_prints_the_verdict_and_then_the_evidence() -> None:
         "nodes       a: 2,400 samples (80.0 %)",
         "            b: 600 samples (20.0 %)",
         "witness     this node saw every round committed",
+    ]
+
+
+def test_audit_of_a_later_job_names_its_first_round_and_the_other_jobs_of_its_run() -> None:
+    later = msgspec.structs.replace(report(list(range(12))), first_round=41)
+    assert list(audit_lines(later))[2].strip() == "this job and its audit begin with round 41"
+    runs = {"a-1": None, "b-1": None, "a-2": "a-1"}
+    jobs = [SimpleNamespace(id=name, run=run) for name, run in runs.items()]
+    assert [[line.split()[-1] for line in other_job_lines(jobs, job)] for job in jobs] == [
+        ["a-2"],
+        [],
+        ["a-1"],
     ]
 
 

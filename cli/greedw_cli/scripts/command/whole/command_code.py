@@ -177,8 +177,8 @@ def _has_any(root: Path, modules: set[str]) -> bool:
 
 def _origin(environment: ProjectEnvironment, declaration: Declaration) -> str:
     interpreter, sources = environment.interpreter, list(declaration.sources)
-    if interpreter.python != sys.executable:
-        is_inside = interpreter.prefix.is_relative_to(Path.cwd())
+    is_inside = interpreter.prefix.is_relative_to(Path.cwd())
+    if is_inside or interpreter.python != sys.executable:
         name = os.path.relpath(interpreter.prefix) if is_inside else interpreter.prefix
         sources.insert(0, f"{name} (Python {interpreter.release})")
     return ", ".join(sources)
