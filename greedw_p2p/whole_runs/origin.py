@@ -96,6 +96,8 @@ def _advance(run: SentRun, reported: HostedAttempt | None, facts: OriginFacts) -
     if not run.is_on_host:
         return run
     if _is_host_gone(run, facts):
+        if run.choice.named is not None:  # no other host may run it
+            run = replace(run, restarts_left=0)
         return _conclude(run, AttemptOutcome(Ending.LOST, "that machine has been evicted"))
     return run if reported is None else _follow(run, reported, facts)
 

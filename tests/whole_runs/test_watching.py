@@ -131,7 +131,10 @@ def test_resumed_run_gets_its_own_view_and_an_unstarted_one_gets_none(office):
     assert not any(path.is_symlink() for path in Path("greedw-runs").iterdir())
 
 
-def test_run_continues_elsewhere_by_the_advice_after_the_loss_of_the_tie_breaker(own_office):
+@pytest.mark.parametrize("restarts", ["0", "1"])
+def test_run_continues_elsewhere_by_the_advice_after_the_loss_of_the_tie_breaker(
+    own_office, restarts
+):
     office = own_office()
     Path("model").write_text("submitted")
     Path(".settings").write_text("!")
@@ -139,7 +142,7 @@ def test_run_continues_elsewhere_by_the_advice_after_the_loss_of_the_tie_breaker
         "text = open('model').read() + os.environ['STEP'] + open('.settings').read(); "
         "write('model', text); gate('go')"
     )
-    run = office.detach(code, "--env", "STEP=+1", "--with", ".settings")
+    run = office.detach(code, "--env", "STEP=+1", "--with", ".settings", "--max-restarts", restarts)
     queued = office.detach("write('other', 'done')")
     copy = Path("greedw-runs", run, "files/model")
     office.wait(copy.exists, "the copy")
@@ -149,6 +152,7 @@ def test_run_continues_elsewhere_by_the_advice_after_the_loss_of_the_tie_breaker
     )
     for listing in (office.greedw("jobs", run).out, office.greedw("jobs").out):
         assert ("cp -R" in listing, "greedw resume" in listing) == (True, False)
+    assert f"greedw jobs {run} has the command" in office.greedw("resume", run).err
     assert Path("model").read_text() == "submitted"
     office.open("go")
     office.wait_for(follow_advice(office, message), "finished")
@@ -157,6 +161,7 @@ def test_run_continues_elsewhere_by_the_advice_after_the_loss_of_the_tie_breaker
     office.wait_for(follow_advice(office, office.greedw("run", "--attach", queued).err), "finished")
     assert Path("other").read_text() == "done"
     assert "have not reached its project" in office.greedw("clean", run).err
+    assert office.greedw("down").code == 0
     assert office.greedw("clean", run, "--yes").code == 0
     assert not os.path.lexists(Path("greedw-runs", run))
 

@@ -207,6 +207,7 @@ def evict(
         raise DaemonError(str(error), hint=hint, exit_code=error.exit_code) from error
     if response.was_member:
         print_line(f"{node} is no longer a member; the other members continue without it.")
+        print_line("If it had runs, greedw jobs RUN says how to continue each one.")
     else:
         print_line(f"{node} was not a member, and is now blocked from joining.")
     print_line(

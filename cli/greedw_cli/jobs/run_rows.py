@@ -7,7 +7,6 @@ import os
 import re
 import shlex
 import shutil
-import sys
 import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
@@ -39,6 +38,7 @@ _TEXT_COLUMNS_MIN: Final = 26
 
 _PIPE_COLUMNS: Final = 200
 _DOTS: Final = ".."
+_SUBMISSION: Final = re.compile(r": (cd |greedw run (?!--attach)).*")
 _OPTION: Final = re.compile(r"--?[A-Za-z][\w.-]*")
 _NAME_OR_DIRECTORY: Final = re.compile(r".*[ =/]")
 _BAR: Final = re.compile(r"(?<=%)\|[^|]*\|| ?\[?[=\u2501\u2578\u257a]{8,}(?:>?\.*\])?")
@@ -85,9 +85,9 @@ def run_rows(node: NodeDetails, runs: Sequence[RunStatus]) -> list[RunRow]:
 
 
 def print_table(rows: Sequence[RunRow]) -> None:
-    """Print a table for the terminal. A file or a pipe gets each note as one line."""
+    """Print a table. Each note is one line, because the user may copy a command from it."""
     width = shutil.get_terminal_size((_PIPE_COLUMNS, 0)).columns
-    for line in table_lines(rows, width, wraps_notes=sys.stdout.isatty()):
+    for line in table_lines(rows, width, wraps_notes=False):
         print_line(line)
 
 
@@ -105,7 +105,7 @@ def table_lines(rows: Sequence[RunRow], width: int, *, wraps_notes: bool = True)
         shorten = _end_of if row.run.exit_code == 0 else _start_of
         lines.append(_joined((*cells, command), widths, shorten(row.output, room - widths[4])))
         for note in row.notes:
-            lines += _wrapped(note, width) if wraps_notes else [f"{_GAP}{note}"]
+            lines += _wrapped(row.run, note, width) if wraps_notes else [f"{_GAP}{note}"]
     return lines
 
 
@@ -306,10 +306,13 @@ def _joined(cells: Sequence[str], widths: Sequence[int], last: str) -> str:
     return _GAP.join((*padded, last)).rstrip()
 
 
-def _wrapped(note: str, width: int) -> list[str]:
-    """Wrap at spaces only, so that paths and ids stay intact."""
+def _wrapped(run: RunStatus, note: str, width: int) -> list[str]:
+    """Wrap at spaces only, so that paths and ids stay intact.
+
+    A command that submits a run is omitted, because its first line alone would submit another one.
+    """
     return textwrap.wrap(
-        note,
+        _SUBMISSION.sub(f": see greedw jobs {run.id}", note),
         width,
         initial_indent=_GAP,
         subsequent_indent=2 * _GAP,

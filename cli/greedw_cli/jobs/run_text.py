@@ -127,7 +127,8 @@ def state_note(run: RunStatus) -> str:  # noqa: PLR0911
         return f"waits for {run.waits_for}"
     if run.whole is not None:
         can_resume = run.has_ended and not (run.is_closed or run.whole.is_lost)
-        purpose = "to continue it" if run.whole.is_shared else "to run its old source again"
+        continues = run.whole.is_shared or run.state is RunState.STOPPED
+        purpose = "to continue it" if continues else "to run its old source again"
         place = "" if run.is_local else f" on {run.machine}"
         return f"{purpose}{place}: greedw resume {run.id}" if can_resume else ""
     reason = f", because {run.alone_reason}" if run.alone_reason else ""

@@ -1,7 +1,7 @@
 """Waits for the end of several runs, for ``greedw jobs --follow`` and ``greedw resume``."""
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import typer
@@ -27,9 +27,11 @@ def awaited_by_default(node: NodeDetails) -> list[RunStatus]:
     """Return this machine's open runs, and the whole runs of their sweep that have ended.
 
     The exit code then does not depend on whether a run fails before or after the command's start.
-    Runs that the user has stopped do not count, and neither do those from before an edit.
+    Runs that the user has stopped do not count, and neither do those from before an edit, or lost
+    ones that were submitted again.
     """
     own = [run for run in node.runs if run.is_local]
+    own = [run for run in own if not _is_replaced(run, own)]
     newest = [run for run in own if not _is_over(run)] or own[-1:]
     sources = {run.whole.source for run in newest if run.whole is not None}
     return [
@@ -38,6 +40,12 @@ def awaited_by_default(node: NodeDetails) -> list[RunStatus]:
         if not _is_over(run)
         or (run.whole and run.whole.source in sources and run.state is not RunState.STOPPED)
     ]
+
+
+def _is_replaced(run: RunStatus, runs: Sequence[RunStatus]) -> bool:
+    if run.whole is None or not run.whole.is_lost:
+        return False
+    return any(one.command == run.command and one.started > run.started for one in runs)
 
 
 def await_runs(client: ControlClient, names: Collection[str], *, as_json: bool) -> None:

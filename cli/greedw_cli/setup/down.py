@@ -93,14 +93,15 @@ def _confirm_open_whole_runs(directory: Path, *, assume_yes: bool) -> None:
     nodes = [
         WholeRunFiles(one) for one in (directory, *node_files.secondary_directories(directory))
     ]
-    runs = {run for one in nodes for run in one.others if run in one.refusals or one.results[run]}
+    runs = {run for one in nodes for run in one.others if one.results[run] and run not in one.lost}
+    runs.update(run for one in nodes for run in one.others if run in one.refusals)
     if runs:
         confirm(
             f"the results of {format_names(sorted(runs))} come home only when this machine is in "
-            "the cluster again, and a running command continues",
+            "the cluster again, and a command that still runs continues",
             "Leave anyway?",
             assume_yes=assume_yes,
-            alternative="To end a run first: greedw stop RUN",
+            alternative="If a run has not ended, you can stop it first: greedw stop RUN",
         )
 
 

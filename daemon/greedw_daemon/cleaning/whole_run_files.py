@@ -30,6 +30,7 @@ class WholeRunFiles:
     Attributes:
         results: the results that have not reached their project.
         others: the output, and the files that serve only a resume.
+        lost: the runs whose results include the copy from an evicted host.
         refusals: the reasons why runs cannot be removed.
         unfinished_trainings: the shared trainings of this node whose states a resume may need.
         copies: the directories of projects. The strays of each one are its results.
@@ -40,6 +41,7 @@ class WholeRunFiles:
         """Read a state directory; raises StateDirError."""
         self.results: Final = defaultdict[str, list[Path]](list)
         self.others: Final = defaultdict[str, list[Path]](list)
+        self.lost: Final[set[str]] = set()
         self.refusals: Final[dict[str, str]] = {}
         self.unfinished_trainings: Final[set[str]] = set()
         self.copies: Final[list[Path]] = []
@@ -81,6 +83,7 @@ class WholeRunFiles:
     def _add_view(self, files: SentFiles) -> None:
         """The copy of a lost attempt is all that remains of its results."""
         if files.loss.exists():
+            self.lost.add(files.run)
             self.results[files.run] += files.copy, files.outside_copy
         link = Path(files.read_link())
         if link.is_symlink() and link.resolve() == files.view.resolve():

@@ -186,6 +186,11 @@ def _refused(address: Address, error: RefusedError) -> DaemonError:
     if error.code is RefusalCode.VERSION:
         return DaemonError(f"{address} refused: {error}", exit_code=Exit.INCOMPATIBLE)
     hint = "create a new token on any current member: greedw invite"
+    if error.code is RefusalCode.EVICTED:
+        hint = (
+            "on the evicted machine, run greedw down, and rename its state directory (by default "
+            "~/.local/share/greedw). Then add the machine again"
+        )
     if error.code is RefusalCode.CLUSTER and is_loopback(address.host):
         hint = _LOOPBACK_HINT
     return DaemonError(f"{address} refused the token: {error}", hint=hint, exit_code=Exit.REFUSED)

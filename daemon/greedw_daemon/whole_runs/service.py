@@ -224,10 +224,12 @@ class WholeRunService:
                 exit_code=Exit.REFUSED,
             )
         if self._names_evicted_host(run):
+            is_lost = SentFiles.of(self._context.state_dir, run).loss.exists()
+            continuation = f"greedw jobs {run.id} has the command that continues it elsewhere"
             raise DaemonError(
                 f"the run {run.id} may run only on {run.host_name or 'a machine'}, which has been "
                 "evicted",
-                hint=resubmission_advice(run),
+                hint=continuation if is_lost else resubmission_advice(run),
                 exit_code=Exit.REFUSED,
             )
 

@@ -6,7 +6,7 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from greedw_cli.jobs.job_choice import choose_several
-from greedw_cli.jobs.run_rows import count_text, run_rows, table_lines
+from greedw_cli.jobs.run_rows import count_text, print_table, run_rows, table_lines
 from greedw_cli.jobs.run_waits import awaited_by_default
 from greedw_cli.observation.top import TopScreen
 from greedw_cli.status_details import NodeDetails
@@ -103,6 +103,16 @@ def test_warnings_and_failures_are_shown_once_for_all_their_runs():
     ]
 
 
+def test_command_of_a_note_is_never_split(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    note = f"To start it on another machine: cd /p && greedw run --on any {COMMAND}"
+    run = whole(1, "failed", problems=(note,), is_lost=True)
+    print_table(run_rows(node(runs=(run,)), [run]))
+    assert f"  {note}" in capsys.readouterr().out.splitlines()
+    assert table(run)[2] == "  To start it on another machine: see greedw jobs train-000001"
+
+
 def test_script_that_trains_alone_shows_its_reason():
     run = replace(whole(1, "running"), whole=None, own_steps=OwnProgress(3, 9), alone_reason="X")
     assert table(run)[2] == "  its script computes the steps itself (3 of 9), because X"
@@ -158,6 +168,12 @@ def test_only_an_id_chooses_a_run_of_another_project():
 def test_one_bad_word_chooses_nothing(word, text):
     with pytest.raises(DaemonError, match=text):
         chosen("train-000002", word)
+
+
+def test_follow_omits_a_lost_run_only_after_its_new_submission():
+    lost = [whole(n, "failed", f"train.py {n}", is_lost=True) for n in (1, 2)]
+    again = whole(3, "running", "train.py 1", started=9)
+    assert awaited_by_default(known(*lost, again)) == [lost[1], again]
 
 
 def test_follow_counts_an_early_failure_unless_the_source_was_edited_since():

@@ -31,7 +31,7 @@ _SLOW_LINKS: Final = (
     "the cluster would not be clearly faster. Methods for slow links would gain time, but may "
     "raise the final loss by about 2 %"
 )
-_NOT_READY: Final = "the other machines are not ready ({preparations}). They join when they are"
+_NOT_READY: Final = "the other machines are not ready ({preparations}). They join later"
 _OUTAGE: Final = "outage"
 
 _ROUTINE_PREPARATION_S: Final = 10.0
