@@ -136,7 +136,8 @@ def test_omitted_files_are_listed_and_a_large_project_is_refused(office):
     done = office.run(code, "--with", ".settings")
     assert done.out == "['.settings', 'old', 'train.py']\n", done.err
     (note,) = (line for line in done.err.splitlines() if "not sent:" in line)
-    assert all(name in note for name in (".env", "venv/", "key.pem", "data/", "model.pt", "pipe"))
+    assert all(name in note for name in (".env", "key.pem", "data/", "model.pt", "pipe"))
+    assert "venv/" not in note, "the host builds its own environment"
     assert "It has changed no file" in done.err
     assert sorted(path.name for path in Path("greedw-runs").glob("*/*")) == [
         "command",

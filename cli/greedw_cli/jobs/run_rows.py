@@ -38,7 +38,6 @@ _TEXT_COLUMNS_MIN: Final = 26
 
 _PIPE_COLUMNS: Final = 200
 _DOTS: Final = ".."
-_SUBMISSION: Final = re.compile(r": (cd |greedw run (?!--attach)).*")
 _OPTION: Final = re.compile(r"--?[A-Za-z][\w.-]*")
 _NAME_OR_DIRECTORY: Final = re.compile(r".*[ =/]")
 _BAR: Final = re.compile(r"(?<=%)\|[^|]*\|| ?\[?[=\u2501\u2578\u257a]{8,}(?:>?\.*\])?")
@@ -104,8 +103,7 @@ def table_lines(rows: Sequence[RunRow], width: int, *, wraps_notes: bool = True)
         # A result is usually at the end of its line, and an error or a count at the start.
         shorten = _end_of if row.run.exit_code == 0 else _start_of
         lines.append(_joined((*cells, command), widths, shorten(row.output, room - widths[4])))
-        for note in row.notes:
-            lines += _wrapped(row.run, note, width) if wraps_notes else [f"{_GAP}{note}"]
+        lines += _wrapped_notes(row, width) if wraps_notes else [_GAP + one for one in row.notes]
     return lines
 
 
@@ -306,13 +304,18 @@ def _joined(cells: Sequence[str], widths: Sequence[int], last: str) -> str:
     return _GAP.join((*padded, last)).rstrip()
 
 
-def _wrapped(run: RunStatus, note: str, width: int) -> list[str]:
-    """Wrap at spaces only, so that paths and ids stay intact.
+def _wrapped_notes(row: RunRow, width: int) -> list[str]:
+    """Omit the advice for a lost run, whose command would submit another run if it were split."""
+    notes = row.notes
+    if row.run.whole is not None and row.run.whole.is_lost:
+        notes = (f"its host is lost; greedw jobs {row.run.id} says how to continue",)
+    return [line for note in notes for line in _wrapped(note, width)]
 
-    A command that submits a run is omitted, because its first line alone would submit another one.
-    """
+
+def _wrapped(note: str, width: int) -> list[str]:
+    """Wrap at spaces only, so that paths and ids stay intact."""
     return textwrap.wrap(
-        _SUBMISSION.sub(f": see greedw jobs {run.id}", note),
+        note,
         width,
         initial_indent=_GAP,
         subsequent_indent=2 * _GAP,

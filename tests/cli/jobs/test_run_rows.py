@@ -110,7 +110,7 @@ def test_command_of_a_note_is_never_split(capsys, monkeypatch):
     run = whole(1, "failed", problems=(note,), is_lost=True)
     print_table(run_rows(node(runs=(run,)), [run]))
     assert f"  {note}" in capsys.readouterr().out.splitlines()
-    assert table(run)[2] == "  To start it on another machine: see greedw jobs train-000001"
+    assert table(run)[2:] == ["  its host is lost; greedw jobs train-000001 says how to continue"]
 
 
 def test_script_that_trains_alone_shows_its_reason():
