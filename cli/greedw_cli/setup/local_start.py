@@ -158,14 +158,18 @@ def exit_on_sigterm() -> None:
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(_SIGNAL_EXIT + number))
 
 
-def supervise(daemon: subprocess.Popen[bytes]) -> int:
-    """Forward signals to the daemon until it exits, and return its exit code."""
+def forward_signals(daemon: subprocess.Popen[bytes]) -> None:
+    """Send the signals that end this process to the daemon instead."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda received, _: os.kill(daemon.pid, received))
     # The daemon has no terminal, so it would reload its settings when this one closes.
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         on_hangup = signal.SIGTERM if sys.stderr.isatty() else signal.SIGHUP
         signal.signal(signal.SIGHUP, lambda _number, _frame: os.kill(daemon.pid, on_hangup))
+
+
+def await_exit(daemon: subprocess.Popen[bytes]) -> int:
+    """Return the daemon's exit code."""
     while daemon.returncode is None:
         pid, status = os.wait()  # a container's first process also inherits all orphans
         if pid == daemon.pid:

@@ -38,7 +38,13 @@ from greedw_cli.setup.local_daemon import (
     is_running,
     stop_daemon,
 )
-from greedw_cli.setup.local_start import RunningDaemon, ensure_daemon, exit_on_sigterm, supervise
+from greedw_cli.setup.local_start import (
+    RunningDaemon,
+    await_exit,
+    ensure_daemon,
+    exit_on_sigterm,
+    forward_signals,
+)
 from greedw_cli.setup.remote_hosts import (
     HostResult,
     JoinedNode,
@@ -175,10 +181,7 @@ def up(
         "token": new_token,
     }
     _print_service(node, daemon, as_json=as_json)
-    if names := WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetStatus()).secondaries:
-        print_stderr(f"This machine's further GPUs take part as {formatting.listing(names)}.")
-    for finding in (*compiler_findings(directory), *suspend_findings(directory)):
-        print_stderr(f"warning: {finding.text}. {finding.advice}")
+    _print_machine_notes(directory)
     results: list[HostResult] = []
     nodes: dict[str, JoinedNode] = {}
     if hosts:
@@ -192,6 +195,8 @@ def up(
         except DaemonError as error:  # the report comes first, and a failed host may be the cause
             failure = error
         node = _status(directory)
+    if daemon.process is not None:  # the reader of the report may stop this command at once
+        forward_signals(daemon.process)
     if as_json:
         cluster = {"members": len(node.members), "tie_breaker": node.tie_breaker}
         print_json(report | cluster | {"hosts": results})
@@ -205,7 +210,14 @@ def up(
     if not as_json:
         _print_next_step(node, new_token)
     if daemon.process is not None:
-        raise typer.Exit(supervise(daemon.process))
+        raise typer.Exit(await_exit(daemon.process))
+
+
+def _print_machine_notes(directory: Path) -> None:
+    if names := WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetStatus()).secondaries:
+        print_stderr(f"This machine's further GPUs take part as {formatting.listing(names)}.")
+    for finding in (*compiler_findings(directory), *suspend_findings(directory)):
+        print_stderr(f"warning: {finding.text}. {finding.advice}")
 
 
 def _status(directory: Path) -> NodeStatus:
