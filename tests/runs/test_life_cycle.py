@@ -11,7 +11,8 @@ from tests.runs.conftest import EPOCHS, RESERVE_BYTES, SCRIPT, WAIT_S, WAITING, 
 pytestmark = pytest.mark.slow
 
 
-def test_run_can_be_debugged_stopped_and_completed_in_every_phase(home):
+def test_run_can_be_debugged_stopped_and_completed_in_every_phase(home, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")  # a narrow row has shortened arguments
     viewer = home.submit("first", "--debug", options=WAITING)
     run = home.wait_for("first", "input: greedw run --attach", on=home.desk)["id"]
     viewer.stdin.write("p step.number * 21\nc\n")

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-import msgspec
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
@@ -13,6 +12,10 @@ from tests.programs.tiny import TINY
 from tests.support.jobs.program_node import packed_of, parts_of
 from tests.support.shell.commands import WAIT_S, Run, command
 from tests.support.training import Training
+
+
+def upload(daemon, part):
+    daemon.call("upload", digest=part.digest, nbytes=part.nbytes, position=0, body=part.body)
 
 
 @pytest.mark.slow
@@ -24,7 +27,7 @@ def test_jobs_submitted_at_once_finish_and_their_last_copy_is_not_removed_unaske
     on_a, on_b = (partial(command, greedw, daemon, "clean") for daemon in (a, b))
     parts = [parts_of(packed_of(f"{TINY}# {number}"), 10**6)[0] for number in range(2)]
     for part in parts:
-        a.call("upload", **msgspec.structs.asdict(part))
+        upload(a, part)
     train = partial(a.call, "train", timeout_s=WAIT_S, kind="program", epochs=1)
     with ThreadPoolExecutor() as pool:
         for reply in pool.map(lambda part: train(program=part.digest), parts):
@@ -50,7 +53,7 @@ def test_buffered_metrics_do_not_bring_a_removed_job_back(
     cluster = form("a", "b", b={"GREEDW_PROGRAMS": "members"})
     a = cluster.daemons["a"]
     (part,) = parts_of(packed_of(TINY), 10**6)
-    a.call("upload", **msgspec.structs.asdict(part))
+    upload(a, part)
     reply = a.call("train", timeout_s=WAIT_S, kind="program", epochs=1, program=part.digest)
     job = Training(cluster, reply["job"])
     job.wait_for_end((a,), WAIT_S)
