@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from uv import find_uv_bin
 
-from greedw_cli.jobs.program_environment import interpreter_for
+from greedw_cli.scripts.command.background import note_unused_environment
 from greedw_cli.scripts.command.whole.commands import interpret
 from greedw_daemon.programs.environments.cache import site_directory_of
 from greedw_daemon.whole_runs.missing_module import missing_module_remedy
@@ -377,12 +377,10 @@ def test_missing_module_gets_a_remedy(output, remedy):
 
 
 @pytest.mark.parametrize("has_import", [False, True])
-def test_local_script_is_told_of_the_environment_that_it_does_not_get(tmp_path, capsys, has_import):
+def test_local_script_is_told_of_the_environment_that_it_does_not_get(capsys, has_import):
     environment(".venv", ("gadget", "1"))
-    Path("requirements.txt").write_text("gadget\n")
     if has_import:
         Path("gadget.py").touch()
-    assert interpreter_for(Path("train.py").absolute(), tmp_path / "state") == sys.executable
+    note_unused_environment(Path("train.py").absolute())
     err = capsys.readouterr().err
     assert (".venv/bin/python is the project's Python" in err) != has_import
-    assert ("lacks packages of" in err) == has_import

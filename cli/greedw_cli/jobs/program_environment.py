@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -12,7 +11,6 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 from greedw_cli.console import print_stderr
-from greedw_cli.scripts.command.whole.project_environment import find_candidates
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.configuration.settings import collect_raw_settings, read_settings
 from greedw_daemon.control import calls
@@ -28,7 +26,6 @@ from greedw_p2p.shipping.declared_requirements import (
     read_requirements_file,
 )
 from greedw_p2p.shipping.distributions import Inventory, name_of
-from greedw_p2p.shipping.project_files import marked_project
 
 _CALL_TIMEOUT_S: Final = 2.0
 
@@ -44,13 +41,6 @@ def interpreter_for(program: Path, state_dir: Path) -> str:
     """
     settings = read_settings(collect_raw_settings({"state-dir": str(state_dir)}))
     base, declaration = settings.worker_resources.interpreter, _needed_declaration(program)
-    project_python = "" if settings.python else _project_python(program)
-    if project_python:
-        print_stderr(
-            f"note: {project_python} is the project's Python, but this command uses {base}, which "
-            "lacks imports of the script. To use the project's packages, name the machines, as in "
-            "greedw run --on A,B. Or install greedw in that environment, and use its greedw command"
-        )
     if not declaration.requirements:
         return base
     is_allowed = settings.install_packages
@@ -59,8 +49,7 @@ def interpreter_for(program: Path, state_dir: Path) -> str:
         is_allowed = bool(client.send(calls.UpdatePermissions()).packages)
     # Another user's directory must not supply the interpreter of this user's process.
     if not is_allowed or not state_dir.exists() or state_dir.stat().st_uid != os.geteuid():
-        has_other_python = settings.python or project_python
-        lacking = [] if has_other_python else list(_missing_or_old(declaration.requirements))
+        lacking = [] if settings.python else list(_missing_or_old(declaration.requirements))
         if names := sorted(f"{one.name}{one.specifier}" for one in lacking):
             in_slurm = "SLURM_JOB_ID" in os.environ  # a task has a temporary state directory
             remedy = "export GREEDW_INSTALL_PACKAGES=true" if in_slurm else "greedw up --packages"
@@ -88,15 +77,6 @@ def interpreter_for(program: Path, state_dir: Path) -> str:
     except DataSetError as error:
         print_stderr(f"warning: the packages of {declaration.source} are not installed: {error}")
         return base
-
-
-def _project_python(program: Path) -> str:
-    """Return the interpreter of the project's environment, if this one lacks a file's imports."""
-    project = marked_project(Path.cwd()) or Path.cwd()
-    chosen = find_candidates((), sys.executable, project, None).chosen
-    if not chosen or chosen[0] == sys.executable:
-        return ""
-    return chosen[0] if CommandImports([str(program)], own_search_path()).absent else ""
 
 
 def _needed_declaration(program: Path) -> Declaration:

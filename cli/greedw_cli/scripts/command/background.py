@@ -18,6 +18,7 @@ from greedw_cli.scripts.command.output_display import (
     TerminalDisplay,
     show_output,
 )
+from greedw_cli.scripts.command.whole.project_environment import find_candidates
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_daemon.control import calls
@@ -31,6 +32,8 @@ from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.programs.marked_lines import MARK_START, LineKind, accept_marks, marked
+from greedw_p2p.shipping.command_imports import CommandImports, own_search_path
+from greedw_p2p.shipping.project_files import marked_project
 
 POLL_S: Final = 0.05
 """Interval at which a script's output is copied."""
@@ -96,7 +99,10 @@ def _interpreter(directory: RunDirectory, record: RunRecord) -> str:
     if record.hosting is not None:  # the host has built this environment for the whole run
         return sys.executable
     script = Path(os.fsdecode(record.directory), UserCommand.of(record).file or "__main__.py")
-    return interpreter_for(script, directory.state_dir)
+    interpreter = interpreter_for(script, directory.state_dir)
+    if interpreter == sys.executable:
+        note_unused_environment(script)
+    return interpreter
 
 
 def _environment(record: RunRecord) -> dict[str, str]:
@@ -236,3 +242,17 @@ def _before_marked_line(source: BinaryIO, offset: int) -> int:
     before = os.pread(source.fileno(), offset - first + len(MARK_START), first)
     mark = before.rfind(MARK_START)
     return offset if mark < 0 or b"\n" in before[mark : offset - first] else first + mark
+
+
+def note_unused_environment(script: Path) -> None:
+    """Name the project's environment, if this process's lacks imports of the script."""
+    project = marked_project(Path.cwd()) or Path.cwd()
+    chosen = find_candidates((), sys.executable, project, None).chosen
+    if not chosen or chosen[0] == sys.executable:
+        return
+    if CommandImports([str(script)], own_search_path()).absent:
+        print_stderr(
+            f"note: {chosen[0]} is the project's Python, but this command uses {sys.executable}, "
+            "which lacks imports of the script. To use the project's packages, name the machines: "
+            "greedw run --on A,B. Or install greedw in that environment, and use its greedw command"
+        )
