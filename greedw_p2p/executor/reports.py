@@ -89,7 +89,8 @@ class Computed(Record, frozen=True, tag="computed"):
 class ShareTimed(Record, frozen=True, tag="share-timed"):
     """The times of ``units`` samples, as in ``Computed``. Without units, nothing was timed.
 
-    ``elapsed_us`` also includes the warm-up.
+    ``elapsed_us`` also includes the warm-up. ``quota_us`` is the shortest time that the worker's
+    CPU quota allows for these samples, or 0 without a quota.
     """
 
     units: Counter = 0
@@ -97,6 +98,7 @@ class ShareTimed(Record, frozen=True, tag="share-timed"):
     run_queue_us: Counter = 0
     elapsed_us: Counter = 0
     work: ShareWork = ShareWork()
+    quota_us: Counter = 0
 
 
 class Applied(Record, frozen=True, tag="applied"):

@@ -50,9 +50,9 @@ async def recovered_time(worker: Worker, known: StepTime, samples: int) -> StepT
     for divisor in STEP_DIVISORS:
         timed = await worker.time_share(known.step_us // divisor)
         expected_us = pass_us + (known.step_us - known.fixed_us) * timed.units // samples
-        speedup = expected_us / max(
-            timed.work.typical_time(timed.compute_us - timed.run_queue_us), 1
-        )
+        # The kernel reports throttling as run-queue wait, but a quota lasts, unlike other load.
+        sustained_us = max(timed.compute_us - timed.run_queue_us, timed.quota_us)
+        speedup = expected_us / max(timed.work.typical_time(sustained_us), 1)
         if not timed.units or speedup < SPEEDUP_MIN:
             return None
     return scaled_time(known, max(int((known.solo_us or known.step_us) / speedup), 1))

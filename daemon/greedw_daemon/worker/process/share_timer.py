@@ -9,7 +9,8 @@ import time
 
 from msgspec.structs import replace
 
-from greedw_daemon.system.measurements import work_ns
+from greedw_daemon.system.cgroup_limits import cpu_quota
+from greedw_daemon.system.measurements import cpu_ns, work_ns
 from greedw_daemon.worker.messages import ShareTimed
 from greedw_daemon.worker.process.job_loading import OpenedJob
 from greedw_p2p.kernels.arrays import aligned_floats
@@ -50,12 +51,15 @@ def _time_units(opened: OpenedJob, round_number: int, units: int) -> ShareTimed:
     scratch = None if replica.accumulates else aligned_floats(replica.layout.gradient.elements)
     replica.begin_share(samples.units, lambda: None, extends=False)
     opened.meter.begin(None)
+    cpu_before_ns = cpu_ns()
     started_ns = opened.run_queue.begin()
     metrics = opened.guard.compute(round_number, samples, scratch, lambda _bucket: None)
     run_queue_us = opened.run_queue.wait_since_begin_ns() // 1_000
     compute_us = max((work_ns() - started_ns) // 1_000, 1)
+    quota_us = int((cpu_ns() - cpu_before_ns) / cpu_quota()) // 1_000
     if opened.guard.loss is None:
         replica.begin_share(0, lambda: None, extends=False)
     if metrics.skipped or not metrics.is_usable:
         return ShareTimed()
-    return ShareTimed(samples.units, compute_us, run_queue_us, work=opened.meter.work)
+    work = opened.meter.work
+    return ShareTimed(samples.units, compute_us, run_queue_us, work=work, quota_us=quota_us)
