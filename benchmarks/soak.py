@@ -20,7 +20,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from contest.contention import parse_passes
+from contest.contention import parse_passes, pass_log
 from contest.measurement import LINKS_S, VARIABLES, current_commit
 from contest.rows import GPU_VARIABLE
 from greedw_daemon.harness.process import DaemonExitedError
@@ -87,7 +87,7 @@ class Soak:
 
     def start(self, arguments: list[str]) -> None:
         """Start the cluster and the run, and wait until all machines train together."""
-        self._pass_log(0).parent.mkdir()
+        self._pass_log(0).parent.mkdir(parents=True)
         for machine, daemon in enumerate(self._cluster.daemons):
             daemon.prefix += self._gpu_prefix(machine)
             daemon.log_path = self._directory / daemon.log_path.name
@@ -149,12 +149,12 @@ class Soak:
         )
 
     def _pass_log(self, machine: int) -> Path:
-        return self._directory / "passes" / f"{machine}.txt"
+        return pass_log(self._directory / "cache", machine)
 
     def _gpu_prefix(self, machine: int) -> list[str]:
         log = self._pass_log(machine)
-        # A worker's writes are private, except those to a cache.
-        return ["env", *VARIABLES, f"{GPU_VARIABLE}=0,{BATCH_S},{log}", f"TORCH_HOME={log.parent}"]
+        cache = f"TORCH_HOME={self._directory / 'cache'}"
+        return ["env", *VARIABLES, f"{GPU_VARIABLE}=0,{BATCH_S},{log}", cache]
 
     def _wait_until_shared(self) -> None:
         first = len(self._points)

@@ -4,6 +4,7 @@ import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
@@ -47,6 +48,15 @@ class Pass(NamedTuple):
     late_s: float
     waited_before_s: float
     waited_after_s: float
+
+
+def pass_log(torch_home: Path, machine: int | str) -> Path:
+    """Return the log of a machine's passes, for processes with this ``TORCH_HOME``.
+
+    A script and its worker append to the same log. A worker's changes to an existing file are
+    private, unless a library manages its directory.
+    """
+    return torch_home / "hub" / f"passes-{machine}.txt"
 
 
 def parse_passes(log: str) -> list[Pass]:

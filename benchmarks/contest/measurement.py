@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from contest.cells import Cell, HandOver, Results
 from contest.commands import Commands
-from contest.contention import LoadMeter, Pass, parse_passes, waited_s
+from contest.contention import LoadMeter, Pass, parse_passes, pass_log, waited_s
 from contest.counts import Counts, count_events, job_start_s, shared_rounds_s, warm_up_end_s
 from contest.outage import FAILING_MACHINE, Outage, record_recovery
 from contest.placement import check_passes, with_recommended_placement
@@ -81,7 +81,7 @@ class Measurement:
             lock = stack.enter_context((self.results.path / "start.lock").open("wb"))
             fcntl.flock(lock, fcntl.LOCK_EX)
             shutil.rmtree(self.directory, ignore_errors=True)
-            self.directory.mkdir()
+            pass_log(self.directory, 0).parent.mkdir(parents=True)
             try:
                 placed = self._placed()
                 bed = Bed(self.row.topology(), delay_s=self.row.delay_s, slot=slot)
@@ -195,10 +195,9 @@ class Measurement:
         The daemon and the command of a machine get the same one, because either may train.
         """
         if self.row.is_emulated:
-            gpu = self.row.gpu(machine, self.directory / f"passes-{machine}.txt")
+            gpu = self.row.gpu(machine, pass_log(self.directory, machine))
             copies = ",".join(map(str, self.row.copies()))
             emulation = f"{GPU_VARIABLE}={gpu}", f"BENCHMARK_COPIES={copies}"
-            # A worker's writes are private, except those to a cache.
             return ["env", *VARIABLES, *emulation, f"TORCH_HOME={self.directory}"]
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) < len(self.row.speeds):
@@ -283,5 +282,6 @@ class Measurement:
         return python.step_s if python and python.loss else self.row.workload.step_s
 
     def _passes(self, machine: str = "*") -> list[Pass]:
-        logs = self.directory.glob(f"passes-{machine}.txt")
+        pattern = pass_log(self.directory, machine)
+        logs = pattern.parent.glob(pattern.name)
         return parse_passes("".join(log.read_text(encoding="ascii") for log in logs))

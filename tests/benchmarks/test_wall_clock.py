@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from contest.cells import Cell, Point, Results
-from contest.contention import Contention, parse_passes, waited_s
+from contest.contention import Contention, parse_passes, pass_log, waited_s
 from contest.rows import MODELS, ROWS
+from greedw_p2p.interception.caches import cache_directories
 from wall_clock import CELLS, parse, selection
 
 
@@ -149,3 +150,9 @@ def test_published_cell_is_small_and_has_the_same_times(tmp_path: Path) -> None:
 @pytest.mark.parametrize("option", ["--length=0.1", "--seed=2", "--bursts", "--output=other"])
 def test_only_the_standard_cells_are_published(option: str) -> None:
     assert parse([]).results.cells == CELLS != parse([option]).results.cells
+
+
+def test_worker_may_append_to_the_pass_log_of_its_script(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path))
+    managed = cache_directories([]).managed
+    assert any(pass_log(tmp_path, 0).is_relative_to(directory) for directory in managed)
