@@ -169,7 +169,7 @@ def test_ctrl_c_stops_following_and_the_job_continues(
     single: LocalCluster, greedw: Run, start_greedw: Start
 ) -> None:
     following = start_greedw(
-        "train", "mnist-2nn", "--epochs", 50, "--state-dir", single.first.state_dir
+        "train", "mnist-2nn", "--epochs", 5000, "--state-dir", single.first.state_dir
     )
     job = single.wait_for(lambda: running_job(single.first), TRAIN_S, "the job to run")
     assert following.stdout is not None
