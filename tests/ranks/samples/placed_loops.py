@@ -93,4 +93,8 @@ for name in names:
     torch.manual_seed(0)
     record(name, numbers(globals()[name]().parameters()))
 dist.barrier()
+if "--torchrun" in sys.argv:
+    # gloo's threads outlive a group that DDP has used. One that releases a tensor during the
+    # interpreter's shutdown aborts the process (pytorch/pytorch#179291).
+    os._exit(0)
 dist.destroy_process_group()
