@@ -27,19 +27,19 @@ def awaited_by_default(node: NodeDetails) -> list[RunStatus]:
     """Return this machine's open runs, and the whole runs of their sweep that have ended.
 
     The exit code then does not depend on whether a run fails before or after the command's start.
-    Runs that the user has stopped do not count, and neither do those from before an edit, or lost
-    ones that were submitted again.
+    Runs from before an edit do not count, and neither do lost ones that were submitted again.
+    Stopped runs count only if the sweep has no others.
     """
     own = [run for run in node.runs if run.is_local]
     own = [run for run in own if not _is_replaced(run, own)]
     newest = [run for run in own if not _is_over(run)] or own[-1:]
     sources = {run.whole.source for run in newest if run.whole is not None}
-    return [
+    sweep = [
         run
         for run in current_sweeps(own)
-        if not _is_over(run)
-        or (run.whole and run.whole.source in sources and run.state is not RunState.STOPPED)
+        if not _is_over(run) or (run.whole and run.whole.source in sources)
     ]
+    return [run for run in sweep if run.state is not RunState.STOPPED] or sweep
 
 
 def _is_replaced(run: RunStatus, runs: Sequence[RunStatus]) -> bool:

@@ -176,6 +176,11 @@ def test_follow_omits_a_lost_run_only_after_its_new_submission():
     assert awaited_by_default(known(*lost, again)) == [lost[1], again]
 
 
+def test_follow_reports_a_sweep_whose_runs_were_all_stopped():
+    stopped = [whole(n, "stopped", source="new") for n in (2, 3)]
+    assert awaited_by_default(known(whole(1, source="old"), *stopped)) == stopped
+
+
 def test_follow_counts_an_early_failure_unless_the_source_was_edited_since():
     runs = (
         whole(1, "failed", source="old"),
