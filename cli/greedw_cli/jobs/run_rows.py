@@ -74,7 +74,7 @@ def run_rows(node: NodeDetails, runs: Sequence[RunStatus]) -> list[RunRow]:
         RunRow(
             run,
             single_line(_place(run)),
-            "" if run.seconds is None else duration_text(run.seconds),
+            _time(run),
             arguments[run.id],
             _BAR.sub("", run.last_output).strip() or _progress(node, run),
             own,
@@ -130,6 +130,12 @@ def _rank(run: RunStatus) -> int:
 
 def _place(run: RunStatus) -> str:
     return run.machine if run.whole is None else run.whole.host
+
+
+def _time(run: RunStatus) -> str:
+    if run.seconds is not None:
+        return duration_text(run.seconds)
+    return "unknown" if run.whole is not None and run.whole.is_lost else ""
 
 
 def _job_of(node: NodeDetails, run: RunStatus) -> JobDetails | None:

@@ -113,6 +113,11 @@ def test_command_of_a_note_is_never_split(capsys, monkeypatch):
     assert table(run)[2:] == ["  its host is lost; greedw jobs train-000001 says how to continue"]
 
 
+def test_time_of_a_lost_run_is_called_unknown():
+    run = replace(whole(1, "failed", is_lost=True), seconds=None)
+    assert table(run)[1].split()[:4] == ["train-000001", "failed", "desk", "unknown"]
+
+
 def test_script_that_trains_alone_shows_its_reason():
     run = replace(whole(1, "running"), whole=None, own_steps=OwnProgress(3, 9), alone_reason="X")
     assert table(run)[2] == "  its script computes the steps itself (3 of 9), because X"
