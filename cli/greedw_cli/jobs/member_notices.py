@@ -91,6 +91,8 @@ class MemberNotices:
         text = machines_text(job, parts)
         if late := self._late_machines(job):
             text += f" Not ready yet: {formatting.listing(late)}. A machine joins when it is ready."
+        if idle := sorted(self._idle_machines(job).difference(late)):
+            text += f" Not computing: {formatting.listing(idle)}; greedw status says why."
         print_stderr(text)
 
     def _is_change_due(self, timing: JobTiming, *, has_ended: bool) -> bool:
@@ -118,6 +120,13 @@ class MemberNotices:
             return []
         standby = () if job.mode is None else job.mode.standby
         return sorted(self.expected.difference(job.timing.machines, standby))
+
+    def _idle_machines(self, job: JobDetails) -> set[str]:
+        """Return the machines on standby, and those that have computed before but do not now."""
+        if job.timing is None or job.state.has_ended:
+            return set()
+        standby = () if job.mode is None else job.mode.standby
+        return self._printed_machines.union(standby).difference(job.timing.machines)
 
     def poll(self, status: Callable[[], JobDetails | None]) -> None:
         """Print new warnings and the start of installations, at most once per interval."""

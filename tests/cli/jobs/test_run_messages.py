@@ -193,6 +193,9 @@ MODE_CHANGES = {
 }
 """The machines and the printed ones, by seconds. A capital letter is a solo trainer."""
 
+B_IS_MISSING = {"long drop-out": [39], "successive changes": [39], "single-node mode": [39, 90]}
+"""The seconds of the lines that name the missing machine. The line of an ended job does not."""
+
 
 def job_on(machines, state="running"):
     names = tuple(machines.lower())
@@ -212,7 +215,13 @@ def test_mode_lines_follow_lasting_changes(monkeypatch, capsys, case):
         notices.print_mode(job_on(machines, "finished" if now_s == 120 else "running"))
         if line := capsys.readouterr().err.strip():
             printed[now_s] = line
-    assert printed == {at_s: machines_text(job_on(names)) for at_s, names in expected.items()}
+    remarks = dict.fromkeys(
+        B_IS_MISSING.get(case, ()), " Not computing: b; greedw status says why."
+    )
+    assert printed == {
+        at_s: machines_text(job_on(names)) + remarks.get(at_s, "")
+        for at_s, names in expected.items()
+    }
 
 
 @pytest.mark.parametrize(("steps", "speedup"), [(100, None), (1000, 2)])
