@@ -189,7 +189,8 @@ def test_queued_run_has_the_submitted_files_and_overwrites_no_other_result(offic
     assert Path("greedw-runs", run, "files/out/model").read_text() == loser
     assert Path("greedw-runs", run, "output.log").read_text() == f"loss of {loser}\n"
     assert (Path("train.py").read_text(), Path("rate").read_text()) == (source, "edited")
-    assert "conflict: out/model" in office.greedw("status").out
+    (other,) = set(runs) - {run}
+    assert f"conflict: out/model came from the run {other}" in office.greedw("status").out
     done = office.greedw("run", "--attach", run)
     assert (done.code, done.out) == (0, f"loss of {loser}\n")
 

@@ -191,6 +191,21 @@ def test_conflict_keeps_the_results_beside_it_staged(project, other):
     assert run.reasons().keys() == run.results.keys()
 
 
+def test_conflict_names_the_run_whose_file_is_in_the_project(project):
+    names = "out/model", "out/vocab"
+    first, second, third = (
+        Run(project, run, dict.fromkeys(names, "x" * size))
+        for size, run in enumerate(("first", "second", "third"), start=5)
+    )
+    first.deliver()
+    assert "conflict: out/model, out/vocab came from the run first." in second.deliver()
+    write(project / "out/vocab", "edited")
+    receipt = third.deliver()
+    assert "conflict: out/model came from the run first." in receipt
+    assert "conflict: out/vocab changed here since the submission" in receipt
+    assert third.reasons()["out/model"] == "your file came from the run first"
+
+
 @pytest.mark.parametrize(
     ("directory", "words"),
     [

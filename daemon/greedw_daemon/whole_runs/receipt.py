@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system.terminal_text import single_line
-from greedw_daemon.whole_runs.directories import size_of
+from greedw_daemon.whole_runs.delivery_plan import DeliveryPlan
+from greedw_daemon.whole_runs.directories import SENT, SentFiles, size_of
 from greedw_daemon.whole_runs.fetched_results import FetchedResults
-from greedw_daemon.whole_runs.path_lists import RECOVERED, PathKind, PathState
+from greedw_daemon.whole_runs.path_lists import RECOVERED, PathKind, PathList, PathState
 from greedw_daemon.whole_runs.remembered_paths import note_on_results
 from greedw_daemon.whole_runs.result_kinds import is_logger_link
 from greedw_daemon.whole_runs.staging import StagingArea
+from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.sizes import format_size
@@ -23,6 +25,9 @@ _PROTECTED: Final = "a run cannot change source or hidden files"
 _OUTSIDE: Final = "a run cannot write outside the project"
 _RECOVERED: Final = "another run wrote it to this project's copy, through a remembered path"
 _LINK: Final = "links that point outside the run's files are not returned"
+
+_SEARCHED_DELIVERIES_MAX: Final = 30
+"""The search for the origin of a conflict holds the project's lock, and a list can be large."""
 
 
 class Receipt:
@@ -47,6 +52,7 @@ class Receipt:
         }
         """The path of each result that has not arrived."""
 
+        self._conflicts = _conflict_causes(plan, fetched.files)
         self._reasons = self._find_reasons()
 
     def write_reasons(self) -> None:
@@ -88,10 +94,9 @@ class Receipt:
     def _warnings(self) -> Iterator[str]:
         area, plan = self._area, self._plan
         place = self._shown(area.files)
-        if names := self._names(sorted(set(plan.conflicts) - set(plan.written))):
-            yield f"conflict: {names} {_CONFLICT}. The run's version is in {place}"
-        if names := self._names(plan.written):
-            yield f"conflict: {names} {_WRITTEN}. The run's version is in {place}"
+        for cause in dict.fromkeys(self._conflicts.values()):
+            names = self._names(path for path, one in self._conflicts.items() if one == cause)
+            yield f"conflict: {names} {cause}. This run's version is in {place}"
         yield from self._failure_warnings()
         if names := self._names(plan.protected):
             yield f"{_PROTECTED}: {names}. Any new version is in {place}"
@@ -142,8 +147,7 @@ class Receipt:
             elif not is_within(os.fsdecode(path), self._area.project):
                 reasons[path] = _OUTSIDE
         reasons |= dict.fromkeys(plan.protected, _PROTECTED)
-        reasons |= dict.fromkeys(plan.conflicts, f"your file {_CONFLICT}")
-        reasons |= dict.fromkeys(plan.written, f"your file {_WRITTEN}")
+        reasons |= {path: f"your file {cause}" for path, cause in self._conflicts.items()}
         for path, error in self._failures.items():
             reasons[path] = f"{self._names([path])} could not be moved into the project ({error})"
         return reasons
@@ -164,3 +168,35 @@ class Receipt:
     def _names(self, paths: Iterable[bytes]) -> str:
         names = [self._shown(os.fsdecode(path)) for path in paths]
         return format_names(names) if names else ""
+
+
+def _conflict_causes(plan: DeliveryPlan, files: SentFiles) -> dict[bytes, str]:
+    """Return the cause of each conflict, which names the other run if that is known."""
+    causes = dict.fromkeys(sorted(plan.conflicts), _CONFLICT)
+    for other in _recent_deliveries(files) if causes else ():
+        with suppress(OSError, GreedwError):  # a cause is only a remark
+            for state in PathList.decode(other.results.read_bytes()).states:
+                if causes.get(state.path) == _CONFLICT and _is_in_project(state):
+                    causes[state.path] = f"came from the run {other.run}"
+    return causes | dict.fromkeys(plan.written, _WRITTEN)
+
+
+def _recent_deliveries(files: SentFiles) -> list[SentFiles]:
+    """Return the newest deliveries of other runs, oldest first."""
+    found: list[tuple[int, str, int]] = []
+    for receipt in (files.state_dir / SENT).glob(f"*/*/{files.receipt.name}"):
+        run, number = receipt.parts[-3:-1]
+        if run != files.run and number.isdecimal():
+            with suppress(OSError):
+                found.append((receipt.stat().st_mtime_ns, run, int(number)))
+    newest = sorted(found)[-_SEARCHED_DELIVERIES_MAX:]
+    return [SentFiles(files.state_dir, run, number) for _, run, number in newest]
+
+
+def _is_in_project(result: PathState) -> bool:
+    """A delivered file keeps its result's time and size, so this needs no hash."""
+    with suppress(OSError):
+        status = os.lstat(result.path)
+        is_as_large = result.content is not None and result.content.nbytes == status.st_size
+        return is_as_large and result.modified_ns == status.st_mtime_ns
+    return False
