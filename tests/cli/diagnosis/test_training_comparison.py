@@ -1,11 +1,14 @@
 """The verdicts and the text of ``greedw doctor --training``."""
 
+import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from greedw_cli.diagnosis.redaction import without_personal_data
+from greedw_cli.diagnosis.training import cluster_runs
 from greedw_cli.diagnosis.training.cluster_runs import ClusterWork
 from greedw_cli.diagnosis.training.comparison import compare, compare_ranks
 from greedw_cli.diagnosis.training.processes import error_text
@@ -65,3 +68,42 @@ def test_ranks_must_give_pythons_weights(update, verdict):
     run = replace(ALONE, update=np.full(4, update))
 
     assert compare_ranks("ranks", 1e-3, ALONE, run).verdict == verdict
+
+
+ROUNDS = "".join(
+    json.dumps({"event": "round", "round": number, "time": time_s}) + "\n"
+    for number, time_s in enumerate((0, 9, 11, 13), start=1)
+)
+
+
+@pytest.mark.parametrize(
+    ("early", "late", "step_s", "wait_s"),
+    [
+        (None, ROUNDS, 2, 1),
+        (ROUNDS[:-5], ROUNDS, 2, 1),
+        (ROUNDS, None, 2, 0),
+        (ROUNDS[:-5], None, 5.5, 5),
+        (None, None, None, 5),
+    ],
+    ids=["no file yet", "incomplete line", "complete", "skipped round", "never written"],
+)
+def test_time_per_step_waits_for_the_daemons_buffered_metrics(
+    tmp_path, monkeypatch, early, late, step_s, wait_s
+):
+    metrics = tmp_path / "metrics/job.jsonl"
+    metrics.parent.mkdir()
+    if early:
+        metrics.write_text(early)
+    sleeps = []
+
+    def sleep(seconds):
+        sleeps.append(seconds)
+        if late and sum(sleeps) >= 1:
+            metrics.write_text(late)
+
+    clock = SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleep)
+    monkeypatch.setattr(cluster_runs, "time", clock)
+    job = SimpleNamespace(id="job", round=4, timing=None)
+
+    assert cluster_runs.ClusterRuns(tmp_path)._step_s(job) == step_s
+    assert sum(sleeps) == pytest.approx(wait_s, abs=0.2)

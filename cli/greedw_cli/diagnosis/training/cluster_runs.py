@@ -5,6 +5,7 @@ import os
 import re
 import statistics
 import subprocess
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,6 +28,10 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.node.status import JobStatus
 
 _TIMEOUT_S: Final = 60.0
+_METRICS_TIMEOUT_S: Final = 5.0
+"""The daemon buffers metrics for a second, and never writes a round that it has skipped."""
+
+_POLL_S: Final = 0.1
 _RUN_ID: Final = re.compile(rf"{RUN_NAME}-[0-9a-f]{{6}}")
 
 
@@ -127,14 +132,23 @@ class ClusterRuns:
         if job.timing is not None and job.timing.single_node:  # a commit has several steps
             return job.timing.alone_step_ms / 1e3
         path = self._state_dir / METRICS_DIRECTORY / f"{job.id}.jsonl"
-        try:
-            lines = map(json.loads, path.read_bytes().splitlines())
-            times = [float(line["time"]) for line in lines if line["event"] == "round"]
-            return statistics.median(end - start for start, end in pairwise(times))
-        except (OSError, ValueError):
-            return None
+        deadline_s = time.monotonic() + _METRICS_TIMEOUT_S
+        while job.round not in (times := _commit_times(path)) and time.monotonic() < deadline_s:
+            time.sleep(_POLL_S)
+        steps_s = [end - start for start, end in pairwise(times.values())]
+        return statistics.median(steps_s) if steps_s else None
 
     def _can_split(self, job: JobId) -> bool | None:
         stored = next(CheckpointStore(self._state_dir).list_checkpoints(job), None)
         state = None if stored is None else stored.checkpoint.entry.job
         return None if state is None else state.spec.has_flexible_micro_batch
+
+
+def _commit_times(metrics: Path) -> dict[int, float]:
+    """Return the time of each round in a metrics file, up to its first incomplete line."""
+    times: dict[int, float] = {}
+    with suppress(OSError, ValueError):
+        for line in map(json.loads, metrics.read_bytes().splitlines()):
+            if line["event"] == "round":
+                times[line["round"]] = float(line["time"])
+    return times
