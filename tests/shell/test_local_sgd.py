@@ -117,7 +117,7 @@ def test_fastest_times_the_first_job_on_every_member_and_is_recommended_afterwar
     prepare: Callable[..., LocalCluster], greedw: Callable[..., Any]
 ) -> None:
     cluster = prepare(*"abc")
-    slowdowns = {"a": 120.0, "b": 60.0, "c": 60.0}
+    slowdowns = {"a": 300.0, "b": 150.0, "c": 150.0}
     # At this bandwidth, int8 is worth a recommendation for steps of about 0.2 to 1.4 s.
     set_conditions(
         cluster, {n: NodeConditions(50.0, 50.0, slowdown=s) for n, s in slowdowns.items()}
