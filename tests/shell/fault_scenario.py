@@ -52,6 +52,8 @@ class FaultScenario:
         """Wait until exactly the named daemons are members, can compute and commit rounds."""
         daemons = [self.daemons[name] for name in names]
         self.cluster.wait_for_members(names, PROGRESS_S)
+        # A member learns only from the next commits that it has missed a round's result.
+        self.job.wait_for_rounds(daemons, 2, PROGRESS_S)
         for daemon in daemons:
             computes = partial(_all_can_compute, daemon)
             self.cluster.wait_for(
@@ -86,7 +88,8 @@ class FaultScenario:
 
 
 def _all_can_compute(daemon: DaemonProcess) -> bool:
-    return all(member["can_compute"] for member in daemon.status()["members"])
+    status = daemon.status()
+    return not status["catching_up"] and all(member["can_compute"] for member in status["members"])
 
 
 def _is_frozen(daemon: DaemonProcess) -> bool:
