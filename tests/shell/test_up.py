@@ -7,6 +7,7 @@ import pty
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from typing import Any
 import psutil
 import pytest
 
+from greedw_cli.setup import down as down_command
 from greedw_daemon.harness.namespace_network import NamespaceNetwork
 from greedw_daemon.harness.process import RawClient
 from greedw_p2p.config import Address
@@ -151,6 +153,27 @@ def test_printed_line_adds_a_machine_and_a_container_until_they_go_down(
     on("a", "shutdown")
     unasked = run(*GREEDW, "--state-dir", tmp_path / "a", "down")
     assert (unasked.returncode, "unfinished job" in unasked.stderr) == (Exit.REFUSED, True)
+
+
+@pytest.mark.slow
+def test_down_after_a_restart_waits_for_the_readmission_but_not_forever(greedw, form, monkeypatch):
+    cluster = form("a", "b")
+    oldest, newer = cluster.daemons.values()
+    oldest.signal(signal.SIGSTOP)
+    newer.kill()
+    cluster.start("b")
+    newer.expected_to_run = False
+
+    monkeypatch.setattr(down_command, "_QUORUM_WAIT_S", 0.5)
+    refused = greedw("down", "--state-dir", newer.state_dir)
+    assert (refused.code, "cannot reach a quorum" in refused.err) == (Exit.REFUSED, True), refused
+
+    monkeypatch.setattr(down_command, "_QUORUM_WAIT_S", WAIT_S)
+    threading.Timer(1, oldest.thaw).start()
+    done = greedw("down", "--state-dir", newer.state_dir)
+    assert (done.code, "not notified" in done.err) == (0, False), done
+    cluster.wait_for_members("a")
+    assert len(oldest.status()["members"]) == 1
 
 
 @pytest.mark.slow

@@ -1,8 +1,9 @@
 """``greedw down``: leave the cluster and stop the daemon."""
 
+import time
 from collections import Counter
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -15,12 +16,18 @@ from greedw_cli.setup.local_daemon import is_running, leave_cluster, stop_daemon
 from greedw_cli.setup.local_start import unfinished_jobs
 from greedw_cli.setup.remote_hosts import check_hosts, raise_failures, take_down_hosts
 from greedw_cli.setup.user_service import UserService
-from greedw_cli.waiting import WaitingClient
+from greedw_cli.waiting import WaitingClient, reporting_wait
 from greedw_daemon.cleaning.whole_run_files import WholeRunFiles
 from greedw_daemon.cluster import state_dir as node_files
 from greedw_daemon.control import calls
+from greedw_daemon.control.status import DaemonStatus
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.program_errors import format_names
+
+_QUORUM_WAIT_S: Final = 5.0
+"""A restarted daemon is no member until its readmission, which usually takes under two seconds."""
+
+_POLL_S: Final = 0.2
 
 
 def down(
@@ -107,7 +114,7 @@ def _confirm_open_whole_runs(directory: Path, *, assume_yes: bool) -> None:
 
 def _leave(directory: Path, *, assume_yes: bool) -> None:
     """Leave by consensus. Without a quorum, only ask whether to discard the membership."""
-    status = WaitingClient(directory, CALL_TIMEOUT_S).send(calls.GetStatus())
+    status = _wait_for_quorum(WaitingClient(directory, CALL_TIMEOUT_S))
     if status.state is not NodeState.MEMBER or not status.hears_quorum:
         _confirm_without_quorum(f'cannot reach a quorum of "{status.cluster}"', assume_yes)
         return
@@ -121,6 +128,19 @@ def _leave(directory: Path, *, assume_yes: bool) -> None:
         text = f"leaving ends this machine's ranks of {', '.join(runs)}"
         confirm(text, "Leave anyway?", assume_yes=assume_yes)
     leave_cluster(directory)
+
+
+def _wait_for_quorum(client: WaitingClient) -> DaemonStatus:
+    """Return the status once the node is a member with a quorum, or after ``_QUORUM_WAIT_S``."""
+    deadline_s = time.monotonic() + _QUORUM_WAIT_S
+    status = client.send(calls.GetStatus())
+    with reporting_wait(lambda: "the other members must agree to this machine's departure"):
+        while status.state in {NodeState.JOINING, NodeState.FROZEN}:
+            if time.monotonic() > deadline_s:
+                break
+            time.sleep(_POLL_S)
+            status = client.send(calls.GetStatus())
+    return status
 
 
 def _discard_membership(directory: Path, *, assume_yes: bool) -> None:
