@@ -107,6 +107,11 @@ def test_upgrade_installs_the_local_build_on_a_host(machines: Machines) -> None:
     assert json.loads(desk.output("greedw status --json"))["build"] == report["target"]
 
 
+def daemon_logs(machines: Machines) -> str:
+    logs = (machine.files / ".local/share/greedw/daemon.log" for machine in machines.values())
+    return "\n".join(log.read_text() for log in logs if log.exists())
+
+
 @pytest.mark.slow
 def test_tutorial_works_as_written(machines: Machines) -> None:
     """A built-in model replaces the scripts that ``bare_machines.py`` runs, awaits and resumes."""
@@ -116,7 +121,7 @@ def test_tutorial_works_as_written(machines: Machines) -> None:
         if re.match("ssh |greedw (?!run|jobs --follow|.* 'train-)", typed):
             code, shown = machines["attic"].type(typed, {CONFIRM: "y\n"})
             sys.stdout.write(f"$ {typed}\n{shown}")
-            assert code == 0
+            assert code == 0, daemon_logs(machines)
     for machine in machines.values():
         assert machine.run("greedw status").returncode == Exit.NOT_RUNNING
     assert not list(machines["shed"].files.parent.glob("*/injected"))
