@@ -32,6 +32,13 @@ def command(greedw, pair):
     return call
 
 
+def active_run(command):
+    """Return the only active run. It need not be the last, because start times are in seconds."""
+    runs = command("jobs", "--json").json()["runs"]
+    (run,) = (run["id"] for run in runs if run["state"] in {"starting", "running", "finishing"})
+    return run
+
+
 def run_beside_python(command, arguments, remedy):
     """Check the exit code and the messages of a run, and return its output and python's."""
     reference = Reference.start("unsupported.py", *arguments.split())
@@ -119,7 +126,7 @@ def test_script_whose_state_cannot_be_saved_resumes_from_its_start(command, star
     words = "unsupported.py", "lightning", "iterator", "wait"
     viewer = start_greedw("run", "--state-dir", pair.first.state_dir, *words)
     expected = [viewer.stdout.readline() for _ in range(3)][1:]
-    run = command("jobs", "--json").json()["runs"][-1]["id"]
+    run = active_run(command)
     assert command("stop", run).code == 0
     Path("end").touch()
 
@@ -148,7 +155,7 @@ def test_detached_run_leaves_the_cluster_free_and_is_never_repeated(command, sta
         table = command("jobs").out
         assert re.search(r" running .* \d+ \w+ .* loop wait fail +-?\d", table), table
         assert "greedw cannot distribute its script, because " in table
-        run = command("jobs", "--json").json()["runs"][-1]["id"]
+        run = active_run(command)
         assert "greedw stop" not in command("status", machine="b").out
         assert f"greedw stop {run}" in " ".join(command("status").out.split())
 
