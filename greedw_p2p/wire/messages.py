@@ -59,7 +59,7 @@ from greedw_p2p.view import RoundReport, View
 from greedw_p2p.whole_runs.records import WholeRunMessage
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
-PROTOCOL_VERSION = 18
+PROTOCOL_VERSION = 19
 
 ATTEMPTS_KEPT = 7
 """Maximum number of earlier attempts at an entry whose shares the next attempt reuses."""
