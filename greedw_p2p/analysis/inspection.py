@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.analysis import fingerprint, regrouping
+from greedw_p2p.analysis import fingerprint, plain_values, regrouping, sample_scan
 from greedw_p2p.analysis.job_checks import program_info, sample_readers
 from greedw_p2p.analysis.splitting import analyze_splitting
 from greedw_p2p.description.kinds import MICRO_BATCH
@@ -31,6 +31,7 @@ from greedw_p2p.program_errors import (
     is_out_of_memory,
 )
 from greedw_p2p.programs.admitted_program import AdmittedProgram
+from greedw_p2p.programs.batch_fields import FieldPath
 from greedw_p2p.programs.batches import BatchSlice, SlicingError
 from greedw_p2p.programs.factor_layout import compressed_sizes
 from greedw_p2p.programs.flat_layout import FlatLayout
@@ -96,13 +97,19 @@ def inspect_program(
         is_flexible &= normalizes_parts or not splitting.has_batch_norm
         is_numpy = isinstance(backend, NumpyBackend)
         read = partial(_read_batch, program, backend, options.seed)
-        batch_sizes = regrouping.first_batch_sizes(program, read)
-        grouping = regrouping.RegroupingAnalysis()
-        # Each machine must read the same samples, and compute any one of them in a pass.
-        if is_flexible and train.count and splitting.allows_single_samples and not is_partial:
+        batches = sample_scan.first_batches(program, read)
+        grouping: regrouping.RegroupingAnalysis | None = regrouping.RegroupingAnalysis()
+        if is_flexible and not (is_partial or splitting.slicing or splitting.has_batch_norm):
+            # Each machine must read the same samples, and compute any one of them in a pass.
+            may_regroup = train.count and splitting.samples_min == 1
+            allowed = program.regrouping_max if may_regroup else Regrouping.NONE
             grouping = regrouping.find_regrouping(
-                program, backend, read, batch_sizes, splitting.kind
+                program, backend, read, batches, splitting, allowed
             )
+        if grouping is None:
+            splitting = _keeping_padding(program, backend, options.seed, batch, splitting)
+            is_flexible = _allows_any_size(splitting, backend)
+            grouping = regrouping.RegroupingAnalysis()
         findings = ProgramFindings(
             splitting.kind,
             not splitting.obstacle,
@@ -125,8 +132,8 @@ def inspect_program(
             bfloat16_gradients=_bfloat16_gradients(layout, backend),
             verified_samples_min=splitting.samples_min,
             regrouping=grouping.regrouping,
-            smallest_size=grouping.smallest_size,
-            typical_size=sum(batch_sizes) // max(len(batch_sizes) * program.batch_size, 1),
+            typical_size=sum(one.size for one in batches) // max(len(batches) * batch, 1),
+            shapes=grouping.shapes,
         )
     findings = program.complete_findings(findings)
     if splitting.has_batch_norm and findings.script is None and not obstacle:
@@ -170,6 +177,7 @@ def splits_alike(own: ProgramFindings, other: ProgramFindings) -> bool:
     """Return whether an analysis has verified the way in which another one splits batches."""
     fields = "loss", "is_splittable", "has_flexible_micro_batch", "slicing", "part_samples"
     is_regrouped_alike = other.regrouping in {Regrouping.NONE, own.regrouping}
+    is_regrouped_alike &= own.shapes == other.shapes
     return is_regrouped_alike and all(getattr(own, one) == getattr(other, one) for one in fields)
 
 
@@ -186,7 +194,7 @@ def check_splitting(
             is_exact &= own.samples_min <= findings.part_samples
     if is_exact and findings.has_flexible_micro_batch:
         read = partial(_read_batch, program, backend, seed)
-        is_exact = regrouping.is_exact(program, backend, read, findings.regrouping, findings.loss)
+        is_exact = regrouping.is_exact(program, backend, read, findings)
     if not is_exact:
         raise AdmissionError(
             "the loss of a batch depends differently on its parts on this machine",
@@ -260,6 +268,19 @@ def _detect_splitting(
     return results[None]
 
 
+def _keeping_padding(
+    program: Program, backend: ModelBackend, seed: int, batch: int, own: SplitAnalysis
+) -> SplitAnalysis:
+    """Return an analysis whose parts are rows of the script's batches, or else whole batches."""
+    with backend.observing() as observer:
+        for slicing in filter(None, program.slicings):
+            with suppress(SlicingError):
+                found = _analyze(program, backend, observer, seed, batch, slicing)
+                if not found.obstacle and not found.uncertainty:
+                    return found
+    return replace(own, obstacle=regrouping.PADDING_OBSTACLE)
+
+
 def _analyze(
     program: Program,
     backend: ModelBackend,
@@ -269,17 +290,20 @@ def _analyze(
     slicing: BatchSlicing | None,
 ) -> SplitAnalysis:
     group, structure = range(0), LossStructure()
+    has_varied: dict[FieldPath, bool] = {}
 
     def observe(positions: range, call: LossCall) -> Observation:
         nonlocal group
         if call.part is None or slicing is None:
             group = positions
-        content = _read_batch(program, backend, seed, group)
+        content = own = _read_batch(program, backend, seed, group)
         if slicing is not None:
             content = BatchSlice(content, len(group), call.part or range(len(group)), slicing)
         # A script promises the result of python.
         if program.batch_size and not program.obstacle and call.part is None and call.term is None:
             structure.samples, content = len(positions), TracedBatch(content, structure)
+            for path, varies in plain_values.varied_fields(own, len(group)).items():
+                has_varied[path] = has_varied.get(path, False) or varies
         return observer(content, len(positions), call)
 
     analyze = partial(
@@ -302,15 +326,31 @@ def _analyze(
         analysis = replace(
             analysis, obstacle=obstacle, uncertainty=uncertainty, samples_min=samples_min
         )
-    if structure.depends_on_batch and analysis is not None and not analysis.obstacle:
-        obstacle = "the loss depends on a count over the whole batch, as a masked mean does"
-        analysis = replace(analysis, obstacle=obstacle)
+
+    def uses_equal_fields() -> bool:
+        paths = [path for path, varies in has_varied.items() if not varies]
+        content = _read_batch(program, backend, seed, group) if paths else None
+        return plain_values.uses_fields(observer, content, len(group), paths)
+
+    if analysis is not None and not analysis.obstacle:
+        analysis = replace(analysis, obstacle=_traced_obstacle(structure, uses_equal_fields))
     is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
         obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"
         analysis = replace(analysis, kind=LossKind.WEIGHTED, obstacle=obstacle)
     uncertainty = "loss() failed or was not finite on the samples that were tried"
     return analysis or SplitAnalysis(backend.declared_kind, uncertainty=uncertainty)
+
+
+def _traced_obstacle(structure: LossStructure, uses_equal_fields: Callable[[], bool]) -> str:
+    """Return why later samples may show a dependence that the compared ones have not, or ""."""
+    if structure.depends_on_batch:
+        return "the loss depends on a count over the whole batch, as a masked mean does"
+    if structure.uses_some_rows:
+        return "the loss uses a value of one sample, such as the first, for the whole batch"
+    if not all(structure.has_varied.values()) or uses_equal_fields():
+        return "the loss reads a field of the batch that is equal in all samples that were tried"
+    return ""
 
 
 def _allows_any_size(splitting: SplitAnalysis, backend: ModelBackend) -> bool:

@@ -1,38 +1,54 @@
-"""Decides whether workers may regroup the samples of a script's steps (``greedw_p2p.passes``).
+"""Decides whether a script's samples may get other padding, and other neighbors in their pass.
 
-The batches must be padded, the samples must differ in size, and reading them must be cheap, because
-each member reads the whole step. Any other job keeps the script's cut.
+Samples cannot prove that a loss ignores their grouping, so its operations decide first:
 
-``splitting.py`` compares neighboring samples, whose sizes may be alike. Each test here compares one
-pass over unlike samples with two separate passes:
+1. A loss that reads a batch's values in Python keeps each pass within one batch.
+2. A loss with a branch on the padded length keeps the script's padding (``padding_trace.py``). So
+   does a mean over tokens that the job does not weight, and a read by unreviewed library code.
 
-1. The smallest sample and the largest one show the most padding, and a branch on the length. A step
-   with a still smaller sample keeps the script's cut, because the model may need some length.
-2. Several small samples show an effect on a text's last token. If batches may be mixed, they are
+Tests are the last check. ``splitting.py`` compares neighboring samples, whose sizes may be alike.
+Each test here compares one pass over unlike samples with two separate passes:
+
+3. The shortest sample and the longest one show the most padding. Fields with unrelated lengths get
+   their own pair. The pairs give the ``BatchShapes``, outside of which a batch keeps its padding.
+4. Several small samples show an effect on a text's last token. If batches may be mixed, they are
    more than a batch.
 
-A loss for batches of one sample may use the first row for all. Its trace must select no row.
+Regrouping (``greedw_p2p.passes``) must also pay: the samples must differ in size, and reading them
+must be cheap, because each member reads the whole step.
 """
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from statistics import median
+from collections.abc import Sequence
+from statistics import median, mode
 from typing import Final, NamedTuple
 
+from greedw_p2p.analysis import sample_scan
+from greedw_p2p.analysis.plain_values import plain_fields, uses_fields
+from greedw_p2p.analysis.sample_scan import ReadBatch, ScannedBatch, ScannedSample
 from greedw_p2p.analysis.splitting import is_divisible
-from greedw_p2p.description.program_settings import LossKind, Regrouping
+from greedw_p2p.description.program_settings import (
+    TESTED_LENGTHS_MAX,
+    BatchShapes,
+    Collation,
+    LossKind,
+    ProgramFindings,
+    Regrouping,
+)
 from greedw_p2p.program_errors import ProgramError, UnsupportedError
+from greedw_p2p.programs.batch_fields import fields_of, is_padded
+from greedw_p2p.programs.batches import SlicingError, rows_of
 from greedw_p2p.programs.model_backend import ModelBackend
-from greedw_p2p.programs.observations import LossCall, LossStructure, Observation, TracedBatch
-from greedw_p2p.programs.program import Batch, Program
-from greedw_p2p.programs.rounds.batch_sizes import size_of
+from greedw_p2p.programs.observations import (
+    LossCall,
+    LossStructure,
+    Observation,
+    SplitAnalysis,
+    TracedBatch,
+)
+from greedw_p2p.programs.program import Program
 
-_SAMPLES: Final = 1024
-_EQUAL_SAMPLES: Final = 256
-_BATCHES_MIN: Final = 8
-_READING_S_MAX: Final = 1.0
-"""Limits of the first batches. Fewer samples suffice if all batches have one size."""
+PADDING_OBSTACLE: Final = "the result of a sample may depend on the padding of its batch"
 
 _REREAD_SAMPLES: Final = 32
 
@@ -40,163 +56,254 @@ _EVEN_FRACTION: Final = 0.9
 """Samples count as equal if their mean size is over this fraction of a batch's largest."""
 
 _ROWS: Final = 4
+_PAIRS_MAX: Final = 3
 _READING_FRACTION_MAX: Final = 0.05
 """The longest time to measure a sample, relative to its time in a test. This rules out images and
 audio. Workers measure the true costs later."""
 
-ReadBatch = Callable[[Sequence[int]], Batch]
-"""Returns the batch of some positions in the first epoch's order. May raise ProgramError."""
-
 
 class RegroupingAnalysis(NamedTuple):
-    """``ProgramFindings.regrouping`` and ``smallest_size``."""
+    """``ProgramFindings.regrouping`` and ``shapes``."""
 
     regrouping: Regrouping = Regrouping.NONE
-    smallest_size: int = 0
-
-
-class _Samples(NamedTuple):
-    """The sizes of the first samples, and the time to find one."""
-
-    sizes: list[int]
-    reading_s: float
-
-
-def first_batch_sizes(program: Program, read: ReadBatch) -> list[int]:
-    """Return the sizes of a script's first full batches; of none for any other program."""
-    sizes: list[int] = []
-    deadline_s = time.monotonic() + _READING_S_MAX
-    with suppress(ProgramError):  # the round with such a sample reports it
-        for positions in _first_batches(program):
-            sizes.append(size_of(read(positions)))
-            is_enough = positions.stop >= _EQUAL_SAMPLES and len(sizes) >= _BATCHES_MIN
-            if time.monotonic() > deadline_s or (is_enough and len(set(sizes)) == 1):
-                break
-    return sizes
+    shapes: BatchShapes | None = None
 
 
 def find_regrouping(
     program: Program,
     backend: ModelBackend,
     read: ReadBatch,
-    batch_sizes: Sequence[int],
-    kind: LossKind,
-) -> RegroupingAnalysis:
-    """Return the widest regrouping that gives the result of a script's splittable batches."""
-    allowed, batch = program.regrouping_max, program.batch_size
-    if allowed is Regrouping.NONE or len(set(batch_sizes)) < 2 or backend.has_compiled():
+    first: Sequence[ScannedBatch],
+    splitting: SplitAnalysis,
+    allowed: Regrouping,
+) -> RegroupingAnalysis | None:
+    """Return how splittable batches are cut; None if their parts must not be collated alone."""
+    if not first:
         return RegroupingAnalysis()
-    samples = _measure_samples(read, len(batch_sizes) * batch)
-    if samples is None or not _are_padded(samples.sizes, batch_sizes):
-        return RegroupingAnalysis()
-    if _keeps_passes(program, allowed):
-        return RegroupingAnalysis(allowed)
-    rows = batch + 1 if allowed is Regrouping.ACROSS_BATCHES else min(batch, _ROWS)
-    sizes, limit = samples.sizes, batch * max(samples.sizes)
-    small = _unlike_positions(sizes, rows, limit, _short_size(sizes))
-    computing_s = _time_test(program, backend, read, small, kind)
-    if computing_s is None or samples.reading_s > _READING_FRACTION_MAX * computing_s:
-        return RegroupingAnalysis()
-    if _time_test(program, backend, read, _unlike_positions(sizes, 2, limit, limit), kind) is None:
-        return RegroupingAnalysis()
-    return RegroupingAnalysis(allowed, min(sizes))
+    batches = [*first, *sample_scan.later_batches(program, read, len(first))]
+    try:
+        if _are_equal(read, batches):
+            return RegroupingAnalysis(shapes=BatchShapes(Collation.EQUAL, first[0].row_shapes))
+        return _Analysis(program, backend, read, splitting, batches).find(allowed)
+    except ProgramError:  # a sample alone or unlike samples cannot be collated
+        return RegroupingAnalysis() if program.batch_size == 1 else None
 
 
 def is_exact(
-    program: Program, backend: ModelBackend, read: ReadBatch, regrouping: Regrouping, kind: LossKind
+    program: Program, backend: ModelBackend, read: ReadBatch, findings: ProgramFindings
 ) -> bool:
-    """Return whether a regrouping that another platform has found gives the same result here.
+    """Return whether the other padding that another platform has allowed is right here too.
 
-    This machine may have little memory, so the test has only two short samples.
+    This machine may have little memory, so the test has only short samples.
     """
-    if regrouping is Regrouping.NONE or _keeps_passes(program, regrouping):
+    if findings.shapes is None or not findings.shapes.shortest:
         return True
-    samples = _measure_samples(read, len(first_batch_sizes(program, read)) * program.batch_size)
-    if samples is None:
+    batches = sample_scan.first_batches(program, read)
+    samples = sample_scan.scan_samples(read, batches) if batches else []
+    if not (positions := _small_group(samples, 2)):
+        return bool(samples)
+    tests = _Tests(program, backend, read, findings.loss)
+    if not tests.passes([one for one in positions for _ in range(findings.part_samples)]):
         return False
-    sizes = samples.sizes
-    positions = _unlike_positions(sizes, 2, 2 * max(sizes), _short_size(sizes))
-    return _time_test(program, backend, read, positions, kind) is not None
+    return findings.regrouping is not Regrouping.ACROSS_BATCHES or not tests.structure.reads_values
 
 
-def _keeps_passes(program: Program, regrouping: Regrouping) -> bool:
-    """Return whether each pass is one of the script's batches, which only changes its machine."""
-    return program.batch_size == 1 and regrouping is Regrouping.WITHIN_BATCHES
+class _Tests:
+    """Compares passes with their halves, and collects the findings of their traces."""
+
+    def __init__(
+        self, program: Program, backend: ModelBackend, read: ReadBatch, kind: LossKind
+    ) -> None:
+        self._program: Final = program
+        self._backend: Final = backend
+        self._read: Final = read
+        self._kind: Final = kind
+        self.structure: Final = LossStructure()
+        self.sample_times_s: Final[list[float]] = []
+
+    def passes(self, positions: Sequence[int], *, is_joined: bool = False) -> bool:
+        """Return whether a group passes. Samples that are only joined get no padding from it."""
+        structure = self.structure
+        with self._backend.observing() as observer:
+
+            def observe(rows: range, call: LossCall) -> Observation:
+                content = self._read(positions[rows.start : rows.stop])
+                if call.term is None:
+                    structure.samples = len(rows)
+                    content = TracedBatch(content, structure, call.part is None, has_padding=True)
+                started_s = time.perf_counter()
+                found = observer(content, len(rows), call)
+                self.sample_times_s.append((time.perf_counter() - started_s) / len(rows))
+                return found
+
+            try:
+                is_equal = is_divisible(observe, len(positions), self._kind)
+            except UnsupportedError:
+                return False
+        if not is_equal or structure.depends_on_padding:
+            return False
+        is_unsafe = structure.depends_on_batch or structure.uses_some_rows
+        return is_joined or not (is_unsafe or structure.has_library_read)
+
+    def reads_values(self, positions: Sequence[int]) -> bool:
+        """Return whether the loss can tell the script's batches apart by their values."""
+        if self.structure.reads_values:
+            return True
+        batch = self._read(positions)
+        if not (paths := plain_fields(batch)):
+            return False
+        with self._backend.observing() as observer:
+            return uses_fields(observer, batch, len(positions), paths)
 
 
-def _first_batches(program: Program) -> Iterator[range]:
-    if size := program.batch_size:
-        count = min(max(_SAMPLES // size, _BATCHES_MIN), program.epoch_samples // size)
-        yield from (range(number * size, (number + 1) * size) for number in range(count))
+class _Analysis:
+    """The analysis of samples with unequal shapes. Its methods may raise ProgramError."""
+
+    def __init__(
+        self,
+        program: Program,
+        backend: ModelBackend,
+        read: ReadBatch,
+        splitting: SplitAnalysis,
+        batches: Sequence[ScannedBatch],
+    ) -> None:
+        self._batch: Final = program.batch_size
+        self._is_compiled: Final = backend.compiled_graphs() > 0
+        self._read: Final = read
+        self._samples_min: Final = splitting.samples_min
+        self._batches: Final = batches
+        self._samples: Final = sample_scan.scan_samples(read, batches)
+        self._tests: Final = _Tests(program, backend, read, splitting.kind)
+
+    def find(self, allowed: Regrouping) -> RegroupingAnalysis | None:
+        """Implement ``find_regrouping``."""
+        by_size = sorted(self._samples, key=lambda one: (one.size, one.lengths))
+        if not by_size:
+            raise ProgramError("no sample can be collated alone")
+        extremes = [by_size[0].position, by_size[-1].position]
+        singles = [fields_of(self._read([position])) for position in extremes]
+        if not is_padded(fields_of(self._read(extremes)), singles):
+            # The loss itself may pad them.
+            is_safe = self._batch == 1 or self._tests.passes(
+                self._repeated(extremes), is_joined=True
+            )
+            return RegroupingAnalysis() if is_safe else None
+        collation = Collation.ROWS if self._are_rows(extremes) else Collation.OTHER
+        untested = BatchShapes(collation, mode(one.kind for one in self._samples))
+        if not self._may_pay():
+            allowed = Regrouping.NONE
+        if collation is Collation.OTHER and allowed is Regrouping.ACROSS_BATCHES:
+            allowed = Regrouping.WITHIN_BATCHES
+        if (found := self._regrouped(allowed, untested)) is not None:
+            return found
+        if self._batch == 1:  # each pass is one of the script's batches, on any machine
+            is_dealt = allowed is not Regrouping.NONE
+            return RegroupingAnalysis(Regrouping.WITHIN_BATCHES if is_dealt else Regrouping.NONE)
+        if collation is Collation.ROWS:
+            return RegroupingAnalysis(shapes=untested)
+        shapes = None if self._is_compiled else self._tested_shapes(untested)
+        return None if shapes is None else RegroupingAnalysis(shapes=shapes)
+
+    def _regrouped(self, allowed: Regrouping, untested: BatchShapes) -> RegroupingAnalysis | None:
+        """Return the widest regrouping that changes the padding, if there is one."""
+        is_mixed = allowed is Regrouping.ACROSS_BATCHES
+        if allowed is Regrouping.NONE or self._is_compiled or (self._batch == 1 and not is_mixed):
+            return None
+        small = _small_group(
+            self._samples, self._batch + 1 if is_mixed else min(self._batch, _ROWS)
+        )
+        if not small or not self._tests.passes(small):
+            return None
+        reading_s = median(one.reading_s for one in self._samples)
+        if reading_s > _READING_FRACTION_MAX * min(self._tests.sample_times_s):
+            return None
+        if (shapes := self._tested_shapes(untested)) is None:
+            return None
+        if is_mixed and self._tests.reads_values(small[-2:]):
+            return (
+                None if self._batch == 1 else RegroupingAnalysis(Regrouping.WITHIN_BATCHES, shapes)
+            )
+        return RegroupingAnalysis(allowed, shapes)
+
+    def _tested_shapes(self, untested: BatchShapes) -> BatchShapes | None:
+        """Test the extremes of each length; None if a pair fails."""
+        # A pair must not be larger than the script's largest batch.
+        size_max = self._batch * max(one.size for one in self._samples) // 2
+        samples = [s for s in self._samples if s.kind == untested.fields and s.size <= size_max]
+        dimensions = {len(one.lengths) for one in samples}
+        if len(dimensions) != 1 or len(samples[0].lengths) > TESTED_LENGTHS_MAX:
+            return None
+        pairs = [_extremes(samples, dimension) for dimension in range(dimensions.pop())]
+        widest = [(short.lengths[at], long.lengths[at]) for at, (short, long) in enumerate(pairs)]
+        tested = [(0, -1)] * len(pairs)
+        for _ in range(_PAIRS_MAX):
+            if not (missing := [at for at, span in enumerate(widest) if span != tested[at]]):
+                break
+            pair = pairs[max(missing, key=lambda at: _width(widest[at]))]
+            if not self._tests.passes(self._repeated([one.position for one in pair])):
+                return None
+            spans = (
+                (min(both), max(both)) for both in zip(*(s.lengths for s in pair), strict=True)
+            )
+            tested = [max(both, key=_width) for both in zip(tested, spans, strict=True)]
+        shortest, longest = (tuple(span[end] for span in tested) for end in (0, 1))
+        return BatchShapes(untested.collation, untested.fields, shortest, longest)
+
+    def _repeated(self, pair: Sequence[int]) -> list[int]:
+        return [position for position in pair for _ in range(self._samples_min)]
+
+    def _are_rows(self, extremes: Sequence[int]) -> bool:
+        groups = extremes, extremes[::-1], self._batches[0].positions
+        try:
+            rows_of(self._read(extremes), len(extremes), range(1))
+        except SlicingError:
+            return False
+        return all(sample_scan.are_rows(self._read, group) for group in groups)
+
+    def _may_pay(self) -> bool:
+        """Return whether samples take the room of their batch's largest, and many are smaller."""
+        sizes = [one.size for one in self._samples]
+
+        def padded(rows: int) -> int:
+            groups = (sizes[at : at + rows] for at in range(0, len(sizes), rows))
+            return sum(len(group) * max(group) for group in groups)
+
+        positions = {one.position for one in self._samples}
+        collated = sum(one.size for one in self._batches if one.positions[0] in positions)
+        is_uneven = sum(sizes) < _EVEN_FRACTION * padded(max(self._batch, _ROWS))
+        if not is_uneven or collated < _EVEN_FRACTION * padded(self._batch):
+            return False
+        return sample_scan.are_repeatable(self._read, self._samples[:_REREAD_SAMPLES])
 
 
-def _measure_samples(read: ReadBatch, count: int) -> _Samples | None:
-    """Read single samples; None if there are none, if one fails, or if a size changes."""
-    sizes: list[int] = []
-    times_s: list[float] = []
-    try:
-        for position in range(count):
-            started_s = time.perf_counter()
-            sizes.append(size_of(read([position])))
-            times_s.append(time.perf_counter() - started_s)
-        again = [size_of(read([position])) for position in range(min(count, _REREAD_SAMPLES))]
-    except ProgramError:
-        return None
-    return _Samples(sizes, median(times_s)) if sizes and again == sizes[: len(again)] else None
+def _are_equal(read: ReadBatch, batches: Sequence[ScannedBatch]) -> bool:
+    """Return whether no batch shows padding. Each one may still have a sample of the full size."""
+    if len({(one.size, one.row_shapes) for one in batches}) > 1:
+        return False
+    some = batches[: -(-_REREAD_SAMPLES // len(batches[0].positions))]
+    shapes = {one.row_shapes for one in sample_scan.scan_samples(read, some)}
+    return shapes == {batches[0].row_shapes}
 
 
-def _are_padded(sizes: Sequence[int], batch_sizes: Sequence[int]) -> bool:
-    """Return whether each sample takes the room of its batch's largest, and many are smaller."""
-
-    def padded(rows: int) -> int:
-        groups = (sizes[at : at + rows] for at in range(0, len(sizes), rows))
-        return sum(len(group) * max(group) for group in groups)
-
-    batch = len(sizes) // len(batch_sizes)
-    is_uneven = sum(sizes) < _EVEN_FRACTION * padded(max(batch, _ROWS))
-    return is_uneven and sum(batch_sizes) >= _EVEN_FRACTION * padded(batch)
+def _width(span: tuple[int, int]) -> int:
+    return span[1] - span[0]
 
 
-def _short_size(sizes: Sequence[int]) -> float:
-    """Return a size whose pass is quick, and that pads the smallest samples to twice theirs."""
-    return max(median(sizes), 2 * min(sizes))
+def _extremes(samples: Sequence[ScannedSample], at: int) -> tuple[ScannedSample, ScannedSample]:
+    order = sorted(samples, key=lambda one: (one.lengths[at], one.size))
+    return order[0], order[-1]
 
 
-def _unlike_positions(sizes: Sequence[int], rows: int, limit: int, goal: float) -> list[int]:
-    """Return the smallest samples and one near a size; none unless their pass fits a limit."""
-    order = sorted(range(len(sizes)), key=sizes.__getitem__)
-    fitting = [at for at in order[rows - 1 :] if sizes[order[0]] < sizes[at] <= limit // rows]
+def _small_group(samples: Sequence[ScannedSample], rows: int) -> list[int]:
+    """Return the smallest samples, and one that pads them to about twice their size, if any."""
+    order = sorted(samples, key=lambda one: one.size)
+    if len(order) < rows:
+        return []
+    # Two halves of a batch, or one more sample than it has, must not exceed the largest batch.
+    limit = max(rows - 1, 1) * order[-1].size // rows
+    fitting = [one for one in order[rows - 1 :] if order[0].size < one.size <= limit]
     if not fitting:
         return []
-    return [*order[: rows - 1], min(fitting, key=lambda at: abs(sizes[at] - goal))]
-
-
-def _time_test(
-    program: Program,
-    backend: ModelBackend,
-    read: ReadBatch,
-    positions: Sequence[int],
-    kind: LossKind,
-) -> float | None:
-    """Compare a pass with its halves. Return the time per sample; None unless they are equal."""
-    if not positions:
-        return None
-    structure, times_s = LossStructure(), list[float]()
-    structure.samples = len(positions)
-    with backend.observing() as observer:
-
-        def observe(rows: range, call: LossCall) -> Observation:
-            content = read(positions[rows.start : rows.stop])
-            if call.part is None and call.term is None:
-                content = TracedBatch(content, structure)
-            started_s = time.perf_counter()
-            found = observer(content, len(rows), call)
-            times_s.append((time.perf_counter() - started_s) / len(rows))
-            return found
-
-        try:
-            is_equal = is_divisible(observe, len(positions), kind)
-        except UnsupportedError:
-            return None
-    needs_one_row = program.batch_size == 1 and structure.selects_rows
-    return min(times_s) if is_equal and not (structure.depends_on_batch or needs_one_row) else None
+    goal = max(median(one.size for one in order), 2 * order[0].size)
+    longer = min(fitting, key=lambda one: abs(one.size - goal))
+    return [one.position for one in (*order[: rows - 1], longer)]

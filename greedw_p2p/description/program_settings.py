@@ -72,6 +72,41 @@ class Regrouping(StrEnum):
     ACROSS_BATCHES = "across-batches"
 
 
+class Collation(StrEnum):
+    """What collating does to a script's samples."""
+
+    EQUAL = "equal"
+    """All samples that were read have one shape."""
+
+    ROWS = "rows"
+    """Each sample becomes one row, with nothing added but padding."""
+
+    OTHER = "other"
+    """It pads samples, but also reorders them, for example, or gives each several rows."""
+
+
+TESTED_LENGTHS_MAX: Final = 64
+"""The dimensions of a sample's arrays. It is limited because every log entry carries the spec."""
+
+Lengths = Annotated[tuple[Counter, ...], msgspec.Meta(max_length=TESTED_LENGTHS_MAX)]
+
+
+class BatchShapes(Record, frozen=True):
+    """The samples whose result was tested not to depend on their padding (``batch_fields.py``).
+
+    Attributes:
+        collation: what collating has done to the samples that were read.
+        fields: their ``row_shapes_of`` if they are equal, and otherwise their ``kind_of``.
+        shortest: the lower bounds of their ``lengths_of``; empty if no padding was tested.
+        longest: the upper bounds.
+    """
+
+    collation: Collation = Collation.OTHER
+    fields: Counter = 0
+    shortest: Lengths = ()
+    longest: Lengths = ()
+
+
 class Fingerprint(Record, frozen=True):
     """A summary of ``count`` samples of a set, which ``fingerprint.py`` selects.
 
@@ -282,8 +317,10 @@ class ProgramFindings(Record, frozen=True):
     """``PassCosts.typical`` for a script's first batches; 0 in a job of version 0.7 or earlier."""
 
     smallest_size: Counter = 0
-    """The size of the smallest sample that was tested alone. A step with a smaller one is not
-    regrouped."""
+    """Unused. It keeps its place in stored records."""
+
+    shapes: BatchShapes | None = None
+    """None if collating never pads the parts of a batch, and in a job of 0.8 or earlier."""
 
     @property
     def part_samples(self) -> int:

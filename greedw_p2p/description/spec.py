@@ -8,6 +8,7 @@ from greedw_p2p.description.kinds import TEXT_CNN, is_benchmark
 from greedw_p2p.description.mode import ExecutionMode, PlanStyle, Reduction, Shares
 from greedw_p2p.description.optimizer_settings import ScheduleSettings
 from greedw_p2p.description.program_settings import (
+    BatchShapes,
     Bfloat16Gradients,
     LossKind,
     ProgramSettings,
@@ -421,6 +422,16 @@ class JobSpec(Record, frozen=True):
         if findings is None or not self.has_flexible_micro_batch or self.mode.local is not None:
             return Regrouping.NONE
         return findings.regrouping
+
+    @property
+    def batch_shapes(self) -> BatchShapes | None:
+        """The limits within which a part of a batch may get its own padding, if there are any."""
+        findings = None if self.program is None else self.program.findings
+        if findings is None or not self.has_flexible_micro_batch or self.mode.local is not None:
+            return None
+        # A regrouped job of 0.8 has recorded no limits, so nothing counts as tested.
+        is_regrouped = findings.regrouping is not Regrouping.NONE
+        return findings.shapes or (BatchShapes() if is_regrouped else None)
 
     @property
     def typical_size(self) -> int:

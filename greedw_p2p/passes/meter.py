@@ -5,15 +5,18 @@ relative to typical samples in the script's own batches, and the planner sees th
 The typical size starts with that of the job's first batches, and follows the recent shares.
 
 The costs are fitted to the passes that the worker computes anyway. A cut into too small passes
-times those, which corrects the costs.
+times those, which corrects the costs. On a GPU, a share's last pass also waits for the download of
+the gradient. Any cut has that time once, so it gets its own constant, which is not a cost.
 
 Each worker also compares the time to read and deal its first steps with the predicted saving. If
 that is a loss, it stops regrouping, and no round in which it has a share is dealt.
 """
 
+import math
+import operator
 from collections.abc import Sequence
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
 from greedw_p2p.passes.costs import Deal, PassCosts, ShareWork
 
@@ -25,8 +28,8 @@ _SIZE_RATIO_MIN: Final = 1.4
 """Passes of more similar sizes cannot separate the fixed cost from the noise."""
 
 _SATURATION_STEP: Final = 1.3
-_SATURATION_GAIN: Final = 0.9
-"""A larger saturation must reduce the squared error by this factor, so that noise chooses none."""
+_PARAMETER_GAIN: Final = 0.9
+"""A saturation or a download must reduce the squared error by this factor, so noise adds none."""
 
 _FIXED_SIZES_MAX: Final = 16
 """The fixed cost of a device whose time does not depend on the size, in its largest passes."""
@@ -41,6 +44,14 @@ _AVERAGED_SHARES: Final = 16
 """The weight of the initial typical size, and the largest weight of all earlier shares."""
 
 
+class PassTime(NamedTuple):
+    """The time of a pass, and whether it was the last one of its share."""
+
+    size: int
+    time_ns: int
+    is_last: bool = False
+
+
 class WorkMeter:
     """A worker's costs and its current share. Without a ``typical`` size, it measures nothing."""
 
@@ -53,7 +64,7 @@ class WorkMeter:
         self._typical: float = typical
         self._shares = _INITIAL_SHARES
         self._fixed, self._saturation = typical // 2, 0
-        self._times: list[tuple[int, int]] = []
+        self._times: list[PassTime] = []
         self._next_fit = _FITTED_PASSES_MIN
         self._dealing_losses_ns: list[float] = []
 
@@ -87,9 +98,9 @@ class WorkMeter:
         is_uneven = bool(self._times) or size != samples * self._typical
         return bool(self._typical) and is_uneven and len(self._times) < _TIMED_PASSES
 
-    def record_time(self, size: int, time_ns: int) -> None:
+    def record_time(self, size: int, time_ns: int, *, is_last: bool = False) -> None:
         """Record the time of a pass."""
-        self._times.append((max(size, 1), max(time_ns, 1)))
+        self._times.append(PassTime(max(size, 1), max(time_ns, 1), is_last))
 
     def record_sizes(self, padded: int, samples: int) -> None:
         """Update the typical size with that of some samples in the script's batches."""
@@ -109,35 +120,64 @@ class WorkMeter:
         self.work = self.work.plus(ShareWork(done, costs.of_typical(positions, self._batch), costs))
 
 
-def fit(times: Sequence[tuple[int, int]]) -> tuple[int, int] | None:
-    """Return the fixed cost and the saturation for (size, time) pairs; None for similar sizes."""
-    smallest, largest = min(times)[0], max(times)[0]
+class _Line(NamedTuple):
+    """A fit's intercept divided by its slope, its squared error, and the last passes' constant."""
+
+    fixed: float
+    error: float
+    download_ns: float = 0
+
+
+def fit(times: Sequence[PassTime]) -> tuple[int, int] | None:
+    """Return the fixed cost and the saturation; None if the sizes are too similar."""
+    smallest, largest = min(times).size, max(times).size
     if largest < _SIZE_RATIO_MIN * smallest:
         return None
-    fixed, error = _fit_line(times, 0)
-    best = fixed, 0
-    error *= _SATURATION_GAIN
+    line = _best_line(times, 0)
+    best, error = (line.fixed, 0), _PARAMETER_GAIN * line.error
     saturation = float(smallest)
     while (saturation := saturation * _SATURATION_STEP) * _SIZE_RATIO_MIN <= largest:
-        fixed, tried_error = _fit_line(times, saturation)
-        if tried_error < error:
-            best, error = (fixed, round(saturation)), tried_error
+        if (line := _best_line(times, saturation)).error < error:
+            best, error = (line.fixed, round(saturation)), line.error
     return round(min(best[0], _FIXED_SIZES_MAX * largest)), best[1]
 
 
-def _fit_line(times: Sequence[tuple[int, int]], saturation: float) -> tuple[float, float]:
-    """Return the intercept of the best line divided by its slope, and its squared error.
+def _best_line(times: Sequence[PassTime], saturation: float) -> _Line:
+    plain = _fit_line(times, saturation, has_download=False)
+    for is_last in (False, True):
+        if sum(one.is_last == is_last for one in times) < _FITTED_PASSES_MIN:
+            return plain
+    line = _fit_line(times, saturation, has_download=True)
+    return line if line.download_ns > 0 and line.error < _PARAMETER_GAIN * plain.error else plain
 
-    Errors are relative to the measured times, which limits the weight of a delayed pass.
-    """
-    points = [(1 / time, max(size, saturation) / time) for size, time in times]
-    uu, uv, vv = (sum(one[i] * one[j] for one in points) for i, j in ((0, 0), (0, 1), (1, 1)))
-    u, v = (sum(one[i] for one in points) for i in (0, 1))
+
+def _fit_line(times: Sequence[PassTime], saturation: float, *, has_download: bool) -> _Line:
+    """Fit by least squares. Errors are relative, which limits the weight of a delayed pass."""
+    last = [(has_download and one.is_last) / one.time_ns for one in times]
+    columns = (
+        [1 / one.time_ns for one in times],
+        [max(one.size, saturation) / one.time_ns for one in times],
+        [1.0] * len(times),
+    )
+    # The line is fitted to the part of each column that the constant for last passes leaves.
+    parts = [_dot(one, last) / (_dot(last, last) or 1) for one in columns]
+    u, v, y = (
+        [value - part * mark for value, mark in zip(column, last, strict=True)]
+        for column, part in zip(columns, parts, strict=True)
+    )
+    uu, uv, vv, uy, vy = _dot(u, u), _dot(u, v), _dot(v, v), _dot(u, y), _dot(v, y)
     determinant = uu * vv - uv * uv
-    intercept, slope = (u * vv - v * uv) / determinant, (v * uu - u * uv) / determinant
+    if determinant <= 0:  # the last passes have one size, and the others another
+        return _Line(math.inf, math.inf)
+    intercept, slope = (uy * vv - vy * uv) / determinant, (vy * uu - uy * uv) / determinant
     if intercept < 0:
-        intercept, slope = 0, v / vv
+        intercept, slope = 0, vy / vv
     elif slope <= 0:
-        intercept, slope = u / uu, 0
-    error = len(points) - intercept * u - slope * v
-    return intercept / slope if slope else float("inf"), error
+        intercept, slope = uy / uu, 0
+    error = _dot(y, y) - intercept * uy - slope * vy
+    download_ns = parts[2] - intercept * parts[0] - slope * parts[1]
+    return _Line(intercept / slope if slope else math.inf, error, download_ns)
+
+
+def _dot(one: Sequence[float], other: Sequence[float]) -> float:
+    return sum(map(operator.mul, one, other))

@@ -8,10 +8,11 @@ Samples are sorted by size, so that a pass has little padding. Rules:
    fastest machine gets the largest ones.
 3. The positions keep their own samples unless a deal is predicted to be faster.
 4. No pass is larger than the step's largest batch.
+5. The samples of a *kept* batch keep its padding, and share passes only with each other.
 """
 
 from bisect import bisect
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from fractions import Fraction
 from itertools import islice
 from typing import Final
@@ -30,19 +31,26 @@ _PRECISION: Final = 100
 class StepSizes:
     """The size of each sample of a step. Samples are indexed by their place in the step."""
 
-    def __init__(self, sizes: Sequence[int], batch: int, *, mixes_batches: bool) -> None:
-        """``mixes_batches`` allows passes with samples of several of the script's batches."""
-        self.sizes: Final = sizes
+    def __init__(
+        self, sizes: Sequence[int], batch: int, *, mixes_batches: bool, kept: Collection[int] = ()
+    ) -> None:
+        """``mixes_batches`` allows passes over several batches, except those that are ``kept``."""
         self.batch: Final = batch
+        self.kept: Final = kept
         batches = [sizes[first : first + batch] for first in range(0, len(sizes), batch)]
-        padded = [len(one) * max(one) for one in batches]
+        largest = list(map(max, batches))
+        self.sizes: Final = [
+            largest[sample // batch] if sample // batch in kept else size
+            for sample, size in enumerate(sizes)
+        ]
+        padded = [len(one) * size for one, size in zip(batches, largest, strict=True)]
         self.padded: Final = sum(padded)
         """The total size of the script's batches."""
 
         self.limit: Final = max(padded)
         self._groups: Final = [
-            (0, 0) if mixes_batches else (-padded[sample // batch], sample // batch)
-            for sample in range(len(sizes))
+            (0, 0) if mixes_batches and number not in kept else (-padded[number], number + 1)
+            for number in (sample // batch for sample in range(len(sizes)))
         ]
         """Equal for samples that may share a pass. Larger batches sort first."""
 

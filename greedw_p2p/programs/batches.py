@@ -43,9 +43,7 @@ def rows_of(batch: Any, samples: int, rows: range) -> Any:  # noqa: ANN401
     """
     kind: Any = type(batch)  # pyright: ignore[reportUnknownVariableType]
     if is_mapping(batch):
-        return _mapping_like(
-            batch, {key: rows_of(one, samples, rows) for key, one in batch.items()}
-        )
+        return mapping_like(batch, {key: rows_of(one, samples, rows) for key, one in batch.items()})
     if is_list_or_tuple(batch):
         if len(batch) == samples and all(isinstance(one, str | int | float) for one in batch):
             return batch[rows.start : rows.stop]
@@ -108,7 +106,7 @@ def _convert_parts(batch: object, method: str, convert: Callable[[Any], Any]) ->
         if callable(getattr(kind, method, None)):
             return convert(value)
         if is_mapping(value):
-            return _mapping_like(value, {key: visit(part) for key, part in value.items()})
+            return mapping_like(value, {key: visit(part) for key, part in value.items()})
         if is_list_or_tuple(value):
             return getattr(kind, "_make", kind)([visit(part) for part in value])
         is_dataclass: bool = dataclasses.is_dataclass(kind)
@@ -128,7 +126,7 @@ def _convert_parts(batch: object, method: str, convert: Callable[[Any], Any]) ->
         rebuilt.clear()  # ``visit`` refers to itself, and would keep the tensors until a collection
 
 
-def _mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Any:  # noqa: ANN401
+def mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Any:  # noqa: ANN401
     """Return the items in a mapping of the original's type, or in a dict if that is impossible."""
     if isinstance(original, dict | UserDict):
         result = copy.copy(cast("Any", original))

@@ -103,8 +103,8 @@ class ModelBackend(Protocol):
         """Return to the state after the dry run, for another job."""
         ...
 
-    def has_compiled(self) -> bool:
-        """Return whether a new shape of the inputs may cause a compilation."""
+    def compiled_graphs(self) -> int:
+        """Return the number of graphs so far. Each new shape of the inputs may add one."""
         ...
 
     def untouched_bytes(self, batch: int) -> int:

@@ -106,9 +106,9 @@ class NumpyBackend:
             view.flags.writeable = False
             self._model[name] = view
 
-    def has_compiled(self) -> bool:
-        """Return False, because numpy compiles nothing."""
-        return False
+    def compiled_graphs(self) -> int:
+        """Return 0, because only PyTorch's compiler is known."""
+        return 0
 
     def untouched_bytes(self, batch: int) -> int:
         """Return 0, because plain arrays do not show which of them are embeddings."""

@@ -39,7 +39,7 @@ class LossCall:
 
 
 class LossStructure:
-    """The findings on the operations of a loss, which ``masked_means.py`` adds for each group."""
+    """The findings on the operations of a loss, which ``loss_trace.py`` adds for each group."""
 
     def __init__(self) -> None:
         self.samples = 0
@@ -50,8 +50,26 @@ class LossStructure:
 
         self.has_several_terms = False
         self.has_uneven_labels = False
-        self.selects_rows = False
-        """Whether the loss may use the values of some samples in place of all."""
+        self.uses_some_rows = False
+        """Whether the loss uses the values of some samples in place of all."""
+
+        self.reads_values = False
+        """Whether code that can affect the loss has combined or read the batch's values."""
+
+        self.has_library_read = False
+        """Whether such a read is in library code that has not been reviewed."""
+
+        self.has_varied: Final[dict[Hashable, bool]] = {}
+        """For each place of such a read, whether the samples have ever differed in its values."""
+
+        self.reads_positions = False
+        self.sizes: Final[dict[Hashable, set[frozenset[Hashable]]]] = {}
+        """For each place that branches on sizes, those of each call (``padding_trace.py``)."""
+
+    @property
+    def depends_on_padding(self) -> bool:
+        """Whether the loss may take another branch at a padded length that was not traced."""
+        return self.reads_positions or any(len(calls) > 1 for calls in self.sizes.values())
 
     @property
     def depends_on_batch(self) -> bool:
@@ -63,10 +81,15 @@ class LossStructure:
 
 
 class TracedBatch(NamedTuple):
-    """A batch for which the operations of the loss are traced."""
+    """A batch for which the operations of the loss are traced.
+
+    The trace follows its values if it ``is_group``, and its lengths if it ``has_padding``.
+    """
 
     batch: Any
     structure: LossStructure
+    is_group: bool = True
+    has_padding: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +141,6 @@ class SplitAnalysis:
     slicing: BatchSlicing | None = None
     samples_min: int = 1
     """The size of the smallest parts that have given the result of their group."""
-
-    @property
-    def allows_single_samples(self) -> bool:
-        """Whether a sample that is collated alone has given its part of the result."""
-        return self.samples_min == 1 and self.slicing is None and not self.has_batch_norm
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,9 +72,9 @@ class SampleOrders(Protocol):
 
 def samples_at(orders: SampleOrders, epoch: int, positions: Sequence[int]) -> list[int]:
     """Return the samples at some positions of an epoch, which need not be consecutive."""
-    first = min(positions, default=0)
-    numbers = orders.at(epoch, range(first, max(positions, default=-1) + 1))
-    return [numbers[position - first] for position in positions]
+    if isinstance(positions, range) and positions.step == 1:
+        return orders.at(epoch, positions)
+    return [orders.at(epoch, range(position, position + 1))[0] for position in positions]
 
 
 class AccumulatedBatch(NamedTuple):

@@ -37,8 +37,9 @@ from greedw_p2p.programs.observations import (
 from greedw_p2p.programs.program import Batch, Program
 from greedw_p2p.pytorch.devices import disable_cuda_graphs, is_lost, wait_for_failed_backward
 from greedw_p2p.pytorch.export.saving import describe_model
+from greedw_p2p.pytorch.model.compiled import compiled_graphs, compiling_parts, uncompiled
 from greedw_p2p.pytorch.model.dry_run import ModelDryRun
-from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, has_compiled, uncompiled
+from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws
 from greedw_p2p.pytorch.model.loss_terms import LossTerms
 from greedw_p2p.pytorch.model.perturbation import perturb
 from greedw_p2p.pytorch.model.replicated_slots import is_of_batch_norm, is_statistic
@@ -149,9 +150,9 @@ class TorchBackend:
         self.state.restore_initial()
         self._reset()
 
-    def has_compiled(self) -> bool:
-        """Return whether a new shape of the inputs may cause a compilation."""
-        return has_compiled()
+    def compiled_graphs(self) -> int:
+        """Return the number of graphs so far. Each new shape of the inputs may add one."""
+        return compiled_graphs()
 
     def is_device_lost(self) -> bool:
         """Return whether a fault has made the device unusable for this process."""
@@ -240,7 +241,8 @@ class TorchBackend:
 
     def _forward(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:
         self._reset()
-        return self._loss.for_training(batch, seed)
+        with compiling_parts():
+            return self._loss.for_training(batch, seed)
 
     def _reset(self) -> None:
         """Reset the tensors that the program may write to the agreed values."""

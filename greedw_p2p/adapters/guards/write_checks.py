@@ -32,7 +32,7 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.script_code.bytecode import ATTRIBUTE_READS, NAME_READS, instructions_of
 from greedw_p2p.adapters.script_code.own_code import own_code
 from greedw_p2p.program_errors import ProgramError, format_names
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.model.compiled import uncompiled
 from greedw_p2p.pytorch.model.replicated_slots import is_normalization
 from greedw_p2p.pytorch.tensors import flatten_arguments, torch
 

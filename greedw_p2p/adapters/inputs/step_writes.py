@@ -42,7 +42,7 @@ from greedw_p2p.adapters.objects.contents import (
 from greedw_p2p.adapters.objects.side_effects import restore_tensor
 from greedw_p2p.adapters.script_code.own_code import OnIteration
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.model.compiled import uncompiled
 from greedw_p2p.pytorch.tensors import Module, Tensor, host_copy, intercepting, is_lazy, torch
 
 NORMALIZATION_BUFFERS: Final = ("running_mean", "running_var", "num_batches_tracked")

@@ -255,9 +255,11 @@ def _compiler_rows() -> Iterator[PrivateName]:
     yield from _rows(
         _package("torch"), _SCRIPTS,
         "_dynamo.backends.cudagraphs", "_dynamo.eval_frame", "_functorch", "_inductor.config",
-        "_dynamo.callback", "_dynamo.utils", "_subclasses",
+        "_dynamo.callback", "_dynamo.config", "_dynamo.utils", "_subclasses",
     )
     yield from _rows(_module("torch._dynamo.utils"), _SCRIPTS, "counters")
+    limits = "cache_size_limit", "accumulated_cache_size_limit"
+    yield from _rows(_module("torch._dynamo.config"), _SCRIPTS, "patch", *limits)
     callbacks = _module("torch._dynamo.callback")
     yield from _rows(callbacks, _SCRIPTS, "callback_handler.run_start_callbacks")
     config, entry = _module("torch._inductor.config"), "_config[triton.cudagraphs]"

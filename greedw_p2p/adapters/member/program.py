@@ -174,7 +174,7 @@ class ScriptProgram(AdmittedProgram):
     def regrouping_max(self) -> Regrouping:
         """The widest regrouping that keeps each batch's logged values and its index."""
         layout, recipe = self._layout, self._recipe
-        if self.obstacle or (layout is not None and layout.has_whole_values):
+        if self.obstacle:
             return Regrouping.NONE
         needs_batches = recipe.values.gets_batch_index or (
             layout is not None and layout.has_batch_values

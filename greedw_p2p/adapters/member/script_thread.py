@@ -30,6 +30,7 @@ from greedw_p2p.programs.batches import copy_batch
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.pytorch.devices import disable_cuda_graphs
+from greedw_p2p.pytorch.model.compiled import graph_limits, set_graph_limits
 from greedw_p2p.pytorch.tensors import Optimizer, torch
 from greedw_p2p.shipping.launch import original_projects
 
@@ -44,6 +45,7 @@ class ScriptThread:
         self._batches: list[Batch] = []
         self._hook: Any = None
         self._default_device = torch.device("cpu")
+        self._graph_limits: dict[str, int] = {}
         self._seed_batch: Callable[[int], None] = seed_global_generators
 
     def start(self) -> Recipe:
@@ -62,6 +64,7 @@ class ScriptThread:
         self._hook.remove()
         if self._default_device.type != "cpu":  # each thread has its own
             torch.set_default_device(self._default_device)
+        set_graph_limits(self._graph_limits)
         return recipe
 
     def compute_first_step(self, optimizer: Optimizer) -> list[Batch]:
@@ -102,6 +105,7 @@ class ScriptThread:
         recipe.orders.adopt(self._launch.order)
         recipe.discover()
         self._seed_batch, self._default_device = recipe.seed, torch.empty(0).device
+        self._graph_limits = graph_limits()
         self._events.put(recipe)
         self._may_continue.wait()
 

@@ -57,7 +57,7 @@ from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.seeding import seed_global_generators
 from greedw_p2p.programs.type_guards import attributes_of, is_pair
 from greedw_p2p.pytorch.devices import Device, include_in_seeding
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.model.compiled import uncompiled
 from greedw_p2p.pytorch.offloading import claim_device
 from greedw_p2p.pytorch.state.program_optimizer import averaging_obstacle
 from greedw_p2p.pytorch.summaries import checksum

@@ -188,21 +188,21 @@ class RowLayout:
 
     @property
     def obstacle(self) -> str:
-        """Why batches must stay whole; empty if they need not."""
+        """Why batches must stay whole; empty if they need not.
+
+        With accumulation, whole batches still let several machines compute, so no value is lost.
+        """
         for column, _ in self._columns.values():
             if column.combination is Combination.NEEDED_WHOLE:
                 return f"the script uses {subject_of(column.key)}, which needs a whole batch"
+            if column.combination is Combination.WHOLE and self._accumulate > 1:
+                return f"the script records {subject_of(column.key)}, which needs a whole batch"
         return ""
 
     @property
     def has_batch_values(self) -> bool:
         """Whether each batch returns its own values, which a pass over several batches lacks."""
         return bool(self._columns)
-
-    @property
-    def has_whole_values(self) -> bool:
-        """Whether a value returns only for a batch that is computed in one pass."""
-        return any(column.combination is Combination.WHOLE for column, _ in self._columns.values())
 
     def encode(
         self,

@@ -24,7 +24,8 @@ from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.rounds.batch_sizes import size_of
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.model import label_means
-from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws, uncompiled
+from greedw_p2p.pytorch.model.compiled import uncompiled
+from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _SAMPLES: Final = 7

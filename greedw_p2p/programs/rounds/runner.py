@@ -20,7 +20,7 @@ import msgspec
 
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.description.kinds import MICRO_BATCH
-from greedw_p2p.description.program_settings import LossKind, Regrouping
+from greedw_p2p.description.program_settings import Regrouping
 from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import Cause, with_hint
@@ -31,16 +31,15 @@ from greedw_p2p.program_errors import (
     UnsupportedError,
     is_out_of_memory,
 )
-from greedw_p2p.programs.batches import BatchSlice
 from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
 from greedw_p2p.programs.model_recipe import ModelRecipe
 from greedw_p2p.programs.program import DRY_RUN_SAMPLES, Batch, Program, format_samples, samples_at
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
+from greedw_p2p.programs.rounds.batch_parts import BatchParts, WholeBatch
 from greedw_p2p.programs.rounds.batch_sizes import size_of
 from greedw_p2p.programs.rounds.pass_limit import PassLimit
 from greedw_p2p.programs.rounds.regrouped_steps import DealtStep, Pass, RegroupedSteps
 from greedw_p2p.programs.rounds.share_tracker import ShareTracker
-from greedw_p2p.programs.rounds.unlabeled import corrected_part, has_ignored_label
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
 
@@ -101,11 +100,11 @@ class ProgramRunner:
         """The newest dealt step, with its samples and its deal."""
 
         findings = None if spec.program is None else spec.program.findings
-        self._slicing = None if findings is None else findings.slicing
         program.is_splittable = findings is None or findings.is_splittable
         is_old = ModelRecipe.from_spec(spec).is_from_0_2
         self._orders = EpochOrders(spec.seed, spec.samples) if is_old else program.orders(spec.seed)
         self._share_tracker = ShareTracker(spec, program.batch_size)
+        self._parts = BatchParts(spec, program.batch_size, self._read_positions)
         self._reader = backend.host.open_reader(self._read)
         self._largest_size = 0
         """The largest micro-batch of the newest call of ``run``."""
@@ -153,7 +152,7 @@ class ProgramRunner:
     def _try_short_batch(self, micro_batch: MicroBatch) -> None:
         """Perform a dry run on the short micro-batch at the end of a round."""
         try:
-            self._backend.dry_run(self._read(micro_batch), self._seed(0, micro_batch.start))
+            self._backend.dry_run(self._read_own(micro_batch), self._seed(0, micro_batch.start))
         except ProgramError as error:
             raise ProgramError(
                 f"a round ends with a micro-batch of size {micro_batch.stop - micro_batch.start}, "
@@ -220,8 +219,12 @@ class ProgramRunner:
         round_samples = len(range(*spec.batch_range(round_number)))
         results: list[ResultT] = []
         sizes: list[int] = []
-        for count, (part, content) in zip(counts, passes, strict=True):
-            seed, is_last = self._seed(round_number, part[0]), len(results) == len(counts) - 1
+        for number, one in enumerate(passes, start=1):
+            part, content = one.content if isinstance(one.content, WholeBatch) else one
+            if part[0] != one.positions[0]:  # another pass computes the whole batch
+                continue
+            count, is_last = len(part), number == len(counts)
+            seed, graphs = self._seed(round_number, part[0]), self._backend.compiled_graphs()
             sizes.append(size_of(content) if spec.typical_size else 0)
             is_timed = meter.is_timed(sizes[-1], count)
             self._locate(round_number, part)
@@ -234,8 +237,10 @@ class ProgramRunner:
             except ProgramError as error:
                 numbers = samples_at(self._orders, spec.epoch_of(round_number), part)
                 raise error.at(format_samples(numbers)) from error
-            if is_timed:
-                meter.record_time(sizes[-1], self._clock_ns() - started_ns)
+            if self._backend.compiled_graphs() > graphs:
+                self._share_tracker.record_compilation(count)
+            elif is_timed:
+                meter.record_time(sizes[-1], self._clock_ns() - started_ns, is_last=is_last)
             self._has_fit_in_memory |= spec.has_flexible_micro_batch or count == spec.unit_samples
         return results, sizes
 
@@ -256,13 +261,7 @@ class ProgramRunner:
 
     @cached_property
     def _steps(self) -> RegroupedSteps:
-        def read(epoch: int, positions: Sequence[int]) -> Batch:
-            return self._batch_of(samples_at(self._orders, epoch, positions), epoch, positions)
-
-        def is_unlabeled(batch: Batch) -> bool:
-            return self._corrects_unlabeled and has_ignored_label(batch)
-
-        return RegroupedSteps(self._spec, read, is_unlabeled)
+        return RegroupedSteps(self._spec, self._parts)
 
     def saved_percent(self) -> int:
         """Return the part of the first rounds' time that regrouping saves, by the passes so far."""
@@ -276,7 +275,7 @@ class ProgramRunner:
         """Yield micro-batches as ``run`` does, but leave the prefetched ones in place."""
         whole_round = range(*self._spec.batch_range(round_number))
         for part in self._share_tracker.split(round_number, positions, self.size_limit):
-            content, seed = self._read(part), self._seed(round_number, part.start)
+            content, seed = self._read_own(part), self._seed(round_number, part.start)
             self._locate(round_number, range(part.start, part.stop))
             yield SampleBatch(content, part.stop - part.start, seed, len(whole_round), False)  # noqa: FBT003
 
@@ -406,32 +405,19 @@ class ProgramRunner:
 
     def _read(self, micro_batch: MicroBatch) -> Batch:
         epoch, start, stop = micro_batch
-        part, size = range(start, stop), self._program.batch_size
-        if not size:
+        if not self._program.batch_size:
             return self._batch_of(self._sample_indices(micro_batch), epoch)
-        first = start - start % size
-        whole = range(first, min(first + size, self._spec.samples))
-        numbers = self._orders.at(epoch, whole)
+        return self._parts.read(epoch, range(start, stop))
 
-        def read(positions: Sequence[int]) -> Batch:
-            return self._batch_of([numbers[at - first] for at in positions], epoch, positions)
+    def _read_own(self, micro_batch: MicroBatch) -> Batch:
+        """Read a micro-batch for a trial, whose result is not used."""
+        content = self._read(micro_batch)
+        if not isinstance(content, WholeBatch):
+            return content
+        return self._read_positions(micro_batch.epoch, range(micro_batch.start, micro_batch.stop))
 
-        if self._slicing is not None:
-            rows = range(start - first, stop - first)
-            return BatchSlice(read(whole), len(whole), rows, self._slicing)
-        batch = read(part)
-        if part != whole and self._corrects_unlabeled and has_ignored_label(batch):
-            return corrected_part(read, part, whole)
-        return batch
-
-    @cached_property
-    def _corrects_unlabeled(self) -> bool:
-        """Whether a script's loss has passed as a mean over samples without any ignored label."""
-        findings = None if self._spec.program is None else self._spec.program.findings
-        if findings is None or not findings.is_splittable or findings.loss is not LossKind.MEAN:
-            return False
-        positions = range(min(self._program.batch_size, self._spec.samples))
-        return not has_ignored_label(self._batch_of(self._orders.at(0, positions), 0, positions))
+    def _read_positions(self, epoch: int, positions: Sequence[int]) -> Batch:
+        return self._batch_of(samples_at(self._orders, epoch, positions), epoch, positions)
 
     def _batch_of(self, numbers: Sequence[int], epoch: int, positions: Sequence[int] = ()) -> Batch:
         """Read samples and collate them into a batch."""

@@ -15,6 +15,9 @@ _ROUNDS_AHEAD_MAX: Final = 64
 """Maximum number of future rounds to prefetch. A share may be a single micro-batch, so it can take
 many rounds to keep all loader processes busy."""
 
+_COMPILED_SIZES_MAX: Final = 3
+"""A compiler with dynamic shapes needs no more: the first size, a single sample, and all others."""
+
 
 class ShareTracker:
     """Tracks the part of each round that this machine has computed, to guide prefetching."""
@@ -27,6 +30,9 @@ class ShareTracker:
 
         if spec.has_flexible_micro_batch and (batch_size or spec.part_samples > 1):
             self._samples_min = spec.part_samples
+        self._compiled_sizes: list[int] = []
+        """The first numbers of samples whose pass has caused a compilation."""
+
         self._round = -1
         self._current = self._previous = range(0)
         """The share's positions in the latest and the previous round, relative to the round's
@@ -48,13 +54,34 @@ class ShareTracker:
             return [
                 MicroBatch(epoch, *ends)
                 for part in parts
-                for ends in pairwise(self._normalized_boundaries(round_number, part, size))
+                for even in pairwise(self._normalized_boundaries(round_number, part, size))
+                for ends in self._in_compiled_sizes(*even)
             ]
         return [
             MicroBatch(epoch, first, min(first + size, part.stop))
             for part in parts
             for first in part[::size]
         ]
+
+    def record_compilation(self, samples: int) -> None:
+        """Record that a pass over this many samples has compiled a graph."""
+        if not self._compiles_each_size and samples not in self._compiled_sizes:
+            self._compiled_sizes.append(samples)
+
+    @property
+    def _compiles_each_size(self) -> bool:
+        return len(self._compiled_sizes) > _COMPILED_SIZES_MAX
+
+    def _in_compiled_sizes(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """Cut a pass of a model with static graphs into the sizes so far and powers of two."""
+        while self._compiles_each_size and stop - start not in self._compiled_sizes:
+            powers = (2**exponent for exponent in range((stop - start).bit_length()))
+            sizes = [one for one in (*self._compiled_sizes, *powers) if one >= self._samples_min]
+            fitting = [one for one in sizes if one <= stop - start - self._samples_min]
+            if stop - start in sizes or not fitting:
+                break
+            yield start, (start := start + max(fitting))
+        yield start, stop
 
     def _normalized_boundaries(self, round_number: int, part: range, size: int) -> list[int]:
         """Divide a part of a batch into even passes that are not too small.

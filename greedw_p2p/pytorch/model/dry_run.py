@@ -13,7 +13,7 @@ from greedw_p2p.programs.model_backend import NOT_REPEATABLE_NOTE
 from greedw_p2p.programs.param_groups import check_listed, group_settings
 from greedw_p2p.programs.program import Program
 from greedw_p2p.pytorch.devices import place_model, select_device, use_script_device
-from greedw_p2p.pytorch.model.fixed_draws import uncompiled
+from greedw_p2p.pytorch.model.compiled import uncompiled
 from greedw_p2p.pytorch.model.loss import LossFunction, leaves_of
 from greedw_p2p.pytorch.model.modes import ModuleModes
 from greedw_p2p.pytorch.model.replicated_slots import (

@@ -9,14 +9,14 @@ training.
 """
 
 from collections.abc import Generator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from greedw_p2p.pytorch.tensors import Module, Tensor, intercepting, private_torch, torch
 
 _RANDOM_LAYERS: Final = ("Dropout", "MultiheadAttention", "RNN", "LSTM", "GRU", "RReLU")
-_RANDOM_FUNCTIONS: Final = {
+RANDOM_FUNCTIONS: Final = {
     "bernoulli", "bernoulli_", "exponential_", "multinomial", "normal", "normal_", "poisson",
     "rand", "rand_like", "randint", "randint_like", "randn", "randn_like", "random_", "uniform_",
 }  # fmt: skip
@@ -117,8 +117,8 @@ class FixedDraws:
             return result * _REROUNDING_FACTOR / _REROUNDING_FACTOR
         if name == "randperm":  # a group's permutation cannot be split between its halves
             result.copy_(torch.arange(len(result)))
-        elif name in _RANDOM_FUNCTIONS:
-            bounds = [value for value in args if type(value) is int] if "int" in name else []
+        elif name in RANDOM_FUNCTIONS:
+            bounds = [value for value in args if isinstance(value, int)] if "int" in name else []
             self._record_or_replay((name, bounds, kwargs.get("high")), result.detach())
         return result
 
@@ -170,7 +170,7 @@ def host_draws() -> AbstractContextManager[object]:
 
     def call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         result = function(*args, **kwargs)
-        if getattr(function, "__name__", "") in _RANDOM_FUNCTIONS and not result.is_cpu:
+        if getattr(function, "__name__", "") in RANDOM_FUNCTIONS and not result.is_cpu:
             options = {key: on_host(value) for key, value in kwargs.items()}
             options |= {"device": "cpu"} if "device" in options else {}
             result.detach().copy_(function(*map(on_host, args), **options))
@@ -178,17 +178,3 @@ def host_draws() -> AbstractContextManager[object]:
 
     context: AbstractContextManager[object] = intercepting(call)
     return context
-
-
-def uncompiled() -> AbstractContextManager[object]:
-    """Return a context that disables ``torch.compile``, which would recompile per batch size."""
-    is_used = "_dynamo" in vars(torch) and hasattr(torch.compiler, "set_stance")
-    context: AbstractContextManager[object] = (
-        torch.compiler.set_stance("force_eager") if is_used else nullcontext()
-    )
-    return context
-
-
-def has_compiled() -> bool:
-    """Return whether ``torch.compile`` has compiled anything in this process."""
-    return "_dynamo" in vars(torch) and bool(private_torch._dynamo.utils.counters.get("frames"))  # noqa: SLF001

@@ -13,7 +13,7 @@ from greedw_p2p.programs.observations import TracedBatch
 from greedw_p2p.programs.program import Batch, Program, correct_count
 from greedw_p2p.programs.type_guards import is_list_or_tuple
 from greedw_p2p.pytorch.devices import device_hint
-from greedw_p2p.pytorch.model.masked_means import traced_loss
+from greedw_p2p.pytorch.model.loss_trace import traced_loss
 from greedw_p2p.pytorch.tensors import Module, Tensor, torch
 
 
@@ -80,7 +80,7 @@ class LossFunction:
 
     def _compute(self, batch: Batch) -> Any:  # noqa: ANN401
         if isinstance(batch, TracedBatch):
-            return traced_loss(self._program, self._compute, *batch)
+            return traced_loss(self._program, self._compute, batch)
         return self._program.loss(self._model, batch)
 
     def for_training(self, batch: Batch, seed: int) -> tuple[Tensor, float | None]:

@@ -1,29 +1,33 @@
-"""Finds the operations by which a loss depends on a count over its batch, such as a masked mean.
+"""Finds the operations by which a sample's loss depends on the other samples of its batch.
 
 Comparing a group of samples with its halves shows such a dependence only if the halves differ in
-their counts. The samples that make them differ may be rare, and come late in the data. The trace
-therefore follows the batch's values through the loss's operations, whatever these values are.
+the values that matter. The samples that make them differ may be rare, and come late in the data.
+The trace therefore follows the batch's values through the loss's operations, whatever they are. It
+finds counts over the batch, as in a masked mean, the use of single rows, and reads in Python.
 """
 
-import inspect
-import linecache
 import math
-import os
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from torch.utils.weak import WeakIdKeyDictionary
 
 from greedw_p2p.programs.batches import BatchSlice, leaves_of_batch
-from greedw_p2p.programs.observations import LossStructure
+from greedw_p2p.programs.observations import TracedBatch
 from greedw_p2p.programs.program import IGNORED_LABEL, Batch, Program
-from greedw_p2p.programs.type_guards import is_list_or_tuple, is_pair
+from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.pytorch.model import label_means
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, intercepting, torch
+from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, Code, name_of, tensors_in
+from greedw_p2p.pytorch.model.padding_trace import PaddingTrace
+from greedw_p2p.pytorch.tensors import Tensor, intercepting, torch
 
 _STATISTICS: Final = frozenset({"bincount", "count_nonzero", "mean", "nansum", "std", "sum", "var"})
-_CONDITIONS: Final = frozenset({"all", "amax", "amin", "any", "max", "min"})
+_CONDITIONS: Final = frozenset({
+    "all", "amax", "amin", "any", "logsumexp", "max", "median", "min", "mode", "norm", "prod",
+    "quantile",
+})  # fmt: skip
 """Reductions that count only in a branch. Models use them to clamp values and to size caches."""
 
 _MEANS: Final = frozenset({"logsumexp", "max", "mean", "median", "min", "norm", "std", "var"})
@@ -32,7 +36,7 @@ _SELECTIONS: Final = frozenset({"argwhere", "masked_select", "nonzero", "unique"
 _SCATTERS: Final = ("index_add", "index_copy", "index_put", "masked_scatter", "scatter", "setitem")
 _LABEL_EDITS: Final = frozenset({"masked_fill", "setitem", "where"})
 _SUMS: Final = frozenset({"add", "iadd", "isub", "radd", "rsub", "stack", "sub"})
-_VALUE_READS: Final = frozenset({"bool", "contains", "float", "index", "int", "item"})
+_POOLING_READS: Final = frozenset({"__contains__", "allclose", "equal"})
 _SIZE_READS: Final = frozenset({"len", "nelement", "numel", "shape", "size"})
 
 
@@ -48,13 +52,23 @@ class _Count:
     is_masked: bool = True
 
 
+class _Rows(NamedTuple):
+    """The rows of a tensor that the code at ``site`` has selected, or pooled into one value."""
+
+    site: Hashable
+    rows: range
+    has_varied: bool
+    is_pooled: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class _Origin:
     """How a tensor was computed from the batch.
 
     ``selected`` is the length of its dimension that a mask has selected, and ``conditions`` are the
     counts that matter only if the program branches on the tensor. A sum ``is_mixed`` if only some
-    of its terms from the batch depend on a count.
+    of its terms from the batch depend on a count. Frozen parameters count in ``uses_weights``, but
+    not in ``uses_model``.
     """
 
     counts: frozenset[_Count] = frozenset()
@@ -63,23 +77,37 @@ class _Origin:
     uses_model: bool = False
     is_edited: bool = False
     is_mixed: bool = False
+    rows: frozenset[_Rows] = frozenset()
+    uses_weights: bool = False
 
 
 class _Trace:
     """The origins of the tensors of one call of the loss."""
 
-    def __init__(self, program: Program, batch: Batch, samples: int) -> None:
-        self._directory, self._samples = f"{program.directory}{os.sep}", samples
+    def __init__(self, callers: Callers, traced: TracedBatch) -> None:
+        self._callers: Final = callers
+        self._structure: Final = traced.structure
+        self._samples: Final = traced.structure.samples
+        self._has_padding: Final = traced.has_padding
         self._origins: Any = WeakIdKeyDictionary()
         self._read: set[_Count] = set()
         """The counts that the program's own code has read as Python values."""
 
-        leaves = list(leaves_of_batch(batch))
-        self.selects_rows = not all(one is None or torch.is_tensor(one) for one in leaves)
-        """``LossStructure.selects_rows``. The trace cannot follow a list of names or numbers."""
-
-        for leaf in filter(torch.is_tensor, leaves):
+        self._read_rows: set[_Rows] = set()
+        for leaf in filter(torch.is_tensor, leaves_of_batch(traced.batch)):
             self._origins[leaf] = _Origin()
+
+    def note_rows(self, loss: Tensor) -> None:
+        """Add the rows on which a loss depends to the structure."""
+        origin: _Origin = self._origins.get(loss, _Origin())
+        used: dict[Hashable, set[int]] = {}
+        for one in origin.rows | self._read_rows:
+            used.setdefault(one.site, set()).update(one.rows)
+        self._structure.uses_some_rows |= any(len(rows) < self._samples for rows in used.values())
+        has_varied = self._structure.has_varied
+        for one in self._read_rows | {one for one in origin.rows if one.is_pooled}:
+            self._structure.reads_values = True
+            has_varied[one.site] = has_varied.get(one.site, False) or one.has_varied
 
     def counts_of(self, loss: Tensor) -> set[_Count]:
         """Return the counts on which a loss may depend."""
@@ -94,12 +122,13 @@ class _Trace:
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         """Call a PyTorch function, and record the origin of its results."""
         result = function(*args, **kwargs)
-        inputs = _tensors_in((args, kwargs))
+        inputs = tensors_in((args, kwargs))
         origins: list[_Origin] = [self._origins[one] for one in inputs if one in self._origins]
         if not origins:
             return result
-        is_property = getattr(function, "__name__", "") == "__get__"
-        name = getattr(function.__self__ if is_property else function, "__name__", "").strip("_")
+        name = name_of(function)
+        if not (is_read := name in VALUE_READS):
+            name = name.strip("_")
         origin = _Origin(
             frozenset[_Count]().union(*(one.counts for one in origins)),
             frozenset[_Count]().union(*(one.conditions for one in origins)),
@@ -107,57 +136,94 @@ class _Trace:
             any(one.uses_model for one in origins) or any(one.requires_grad for one in inputs),
             any(one.is_edited for one in origins) or name in _LABEL_EDITS,
             any(one.is_mixed for one in origins) or (name in _SUMS and self._mixes(inputs)),
+            frozenset[_Rows]().union(*(one.rows for one in origins)),
+            any(one.uses_weights for one in origins) or any(map(_is_weight, inputs)),
         )
-        self._note_read(name, origin)
-        if args and args[0] is inputs[0] and args[0] in self._origins:
-            self.selects_rows |= self._selects_rows(name, args)
+        if is_read:
+            self._note_read(name, inputs[0], origin)
+        elif name in _SIZE_READS and origin.selected is not None:
+            self._note_counts(frozenset({_Count(origin.selected)}))
         is_check = name in {"isfinite", "isinf", "isnan"} and origin.uses_model
         if is_check or name.endswith("_like") or name.startswith("new_"):
             return result
-        for output in _tensors_in(inputs[0] if name == "setitem" else result):
+        outputs = tensors_in(inputs[0] if name == "setitem" else result)
+        selections = self._selections(name, args, len(outputs), origin)
+        for number, output in enumerate(outputs):
             if not output.is_nested:
-                self._origins[output] = self._origin_of(name, inputs, kwargs, output, origin)
+                own = (
+                    replace(origin, rows=frozenset({selections[number]})) if selections else origin
+                )
+                self._origins[output] = self._origin_of(name, inputs, kwargs, output, own)
         return result
 
-    def _selects_rows(self, name: str, args: tuple[Any, ...]) -> bool:
-        tensor = args[0]
-        if tensor.is_nested or not tensor.ndim or len(tensor) != self._samples:
-            return False
-        if name in {"numpy", "tolist"}:
-            return bool(tensor.numel() == self._samples)
+    def _selections(
+        self, name: str, args: tuple[Any, ...], outputs: int, origin: _Origin
+    ) -> list[_Rows]:
+        """Return the rows in each result, if a call selects some from the batch's own values.
+
+        The model's outputs always differ between samples, so the comparisons show their misuse.
+        """
+        if name not in {"getitem", "narrow", "select", "unbind"} or not args:
+            return []
+        if origin.rows or origin.uses_weights or not self._has_rows(args[0]):
+            return []
+        rows, index = range(self._samples), args[1:]
         if name == "getitem":
-            index = args[1][0] if is_list_or_tuple(args[1]) and args[1] else args[1]
-            if isinstance(index, slice):
-                return len(range(self._samples)[index]) < self._samples
-            return isinstance(index, int)
-        return name in {"narrow", "select", "unbind"} and args[1:2] in {(), (0,)}
+            index = tuple(args[1]) if isinstance(args[1], tuple) else index
+        elif index[:1] not in {(), (0,)}:
+            return []
+        match name, index:
+            case "unbind", _:
+                found = [rows[at : at + 1] for at in range(outputs)]
+            case ("getitem", (int(at), *_)) | ("select", (_, int(at))):
+                found = [range(rows[at], rows[at] + 1)]
+            case "getitem", (slice() as part, *_) if rows[part] != rows:
+                found = [rows[part]]
+            case "narrow", (_, int(start), int(length)):
+                found = [rows[start:][:length]]
+            case _:
+                return []
+        if (caller := self._callers.reader()) is None:
+            return []
+        has_varied = caller.code is Code.FRAMEWORK or _has_varied(args[0])
+        return [_Rows(caller.site, one, has_varied) for one in found]
+
+    def _has_rows(self, tensor: Tensor) -> bool:
+        return not tensor.is_nested and tensor.ndim > 0 and len(tensor) == self._samples
 
     def _mixes(self, operands: list[Tensor]) -> bool:
         terms = (one for one in operands if one.requires_grad and one in self._origins)
         return len({bool(self._origins[one].counts) for one in terms}) > 1
 
-    def _note_read(self, name: str, origin: _Origin) -> None:
-        counts: frozenset[_Count] = frozenset()
+    def _note_read(self, name: str, tensor: Tensor, origin: _Origin) -> None:
         # A number that depends on the model is usually read to be logged.
-        if name in _VALUE_READS and (name == "bool" or not origin.uses_model):
-            counts = origin.counts | origin.conditions
-        elif name in _SIZE_READS and origin.selected is not None:
-            counts = frozenset({_Count(origin.selected)})
-        if counts and self._is_called_by_program():
+        if name == "__bool__" or not origin.uses_model:
+            pooled = {_Count(math.nan)} if name in _POOLING_READS else set[_Count]()
+            self._note_counts(origin.counts | origin.conditions | pooled)
+        if origin.uses_weights or (caller := self._callers.reader()) is None:
+            return
+        is_count = bool(origin.counts) and not (origin.conditions or origin.rows)
+        if is_count and name != "__bool__" and caller.code is Code.PROGRAM:
+            return  # it is the loss's weight, or else ``has_other_count`` finds it
+        self._structure.reads_values = True
+        self._structure.has_library_read |= caller.code is not Code.PROGRAM
+        self._read_rows |= origin.rows
+        if not origin.rows and self._has_rows(tensor) and caller.code is not Code.FRAMEWORK:
+            self._read_rows.add(_Rows(caller.site, range(self._samples), _has_varied(tensor)))
+
+    def _note_counts(self, counts: frozenset[_Count]) -> None:
+        """Note a read of counts. Libraries branch on them only to choose a kernel."""
+        caller = self._callers.reader() if counts else None
+        if caller is not None and caller.code is Code.PROGRAM:
             self._read |= counts
 
-    def _is_called_by_program(self) -> bool:
-        """Return whether the caller is the program. Libraries branch only to choose a kernel."""
-        frame = inspect.currentframe()
-        while frame and frame.f_globals.get("__name__", "").startswith(
-            ("torch.", "greedw_p2p.pytorch.")
-        ):
-            frame = frame.f_back
-        if frame is None:
-            return False
-        path = os.path.abspath(frame.f_code.co_filename)
-        is_assertion = linecache.getline(path, frame.f_lineno).lstrip().startswith("assert ")
-        return path.startswith(self._directory) and not is_assertion
+    def _with_condition(self, origin: _Origin, source: Tensor, count: _Count) -> _Origin:
+        origin = replace(origin, conditions=origin.conditions | {count})
+        caller = None if origin.uses_weights or origin.rows else self._callers.reader()
+        if caller is None or caller.code is Code.FRAMEWORK:
+            return origin
+        pooled = _Rows(caller.site, range(self._samples), _has_varied(source), is_pooled=True)
+        return replace(origin, rows=frozenset({pooled}))
 
     def _origin_of(
         self,
@@ -188,7 +254,7 @@ class _Trace:
         elif name in _STATISTICS | _CONDITIONS and self._pools(inputs, output):
             count = _Count(float(output) if output.numel() == 1 else math.nan)
             if name in _CONDITIONS:
-                return replace(origin, conditions=origin.conditions | {count})
+                return self._with_condition(origin, inputs[0], count)
         return origin if count is None else replace(origin, counts=origin.counts | {count})
 
     def _pools(self, inputs: list[Tensor], output: Tensor) -> bool:
@@ -205,11 +271,18 @@ class _Trace:
         target, ignored = inputs[1], kwargs.get("ignore_index", IGNORED_LABEL)
         count, origin = int((target != ignored).sum()), self._origins.get(target, _Origin())
         is_masked = ignored != IGNORED_LABEL or count < target.numel() or origin.is_edited
+        # The tested samples may have equally many tokens, but later ones would get padded labels.
+        is_masked |= self._has_padding and target.numel() > self._samples
         return _Count(count, is_masked or first.selected is not None)
 
 
-def _tensors_in(value: object) -> list[Tensor]:
-    return [one for one in flatten_arguments(value) if isinstance(one, torch.Tensor)]
+def _is_weight(tensor: Tensor) -> bool:
+    return tensor.requires_grad or isinstance(tensor, torch.nn.Parameter)
+
+
+def _has_varied(tensor: Tensor) -> bool:
+    """Return whether a tensor's rows differ."""
+    return tensor.layout != torch.strided or bool((tensor != tensor[:1]).any())
 
 
 def _is_index(inputs: list[Tensor], output: Tensor) -> bool:
@@ -221,20 +294,25 @@ def _is_index(inputs: list[Tensor], output: Tensor) -> bool:
     )
 
 
-def traced_loss(
-    program: Program, compute: Callable[[Batch], Any], batch: Batch, structure: LossStructure
-) -> Any:  # noqa: ANN401
-    """Return the result of ``compute``, and add the findings on its operations to ``structure``."""
+def traced_loss(program: Program, compute: Callable[[Batch], Any], traced: TracedBatch) -> Any:  # noqa: ANN401
+    """Return the result of ``compute``, and add the findings on its operations to the structure."""
+    batch, structure, callers = traced.batch, traced.structure, Callers(program.directory)
     field = batch.slicing.labels if isinstance(batch, BatchSlice) else None
     rows = label_means.row_counts(batch.batch, field) if field else []
-    trace = _Trace(program, batch, structure.samples)
-    with intercepting(trace.call):
+    trace = _Trace(callers, traced)
+    with ExitStack() as stack:
+        if traced.is_group:
+            stack.enter_context(intercepting(trace.call))
+        if traced.has_padding:
+            lengths = PaddingTrace(callers, structure)
+            stack.callback(lengths.finish)
+            stack.enter_context(intercepting(lengths.call))
         found = compute(batch)
     loss: Any = found[0] if is_pair(found) else found
-    if not isinstance(loss, torch.Tensor):
+    if not (traced.is_group and isinstance(loss, torch.Tensor)):
         return found
     counts = trace.counts_of(loss)
-    structure.selects_rows |= trace.selects_rows
+    trace.note_rows(loss)
     if field is None:
         weight = float(found[1]) if is_pair(found) else math.nan
         masked = [one for one in counts if one.is_masked]

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from greedw_p2p.programs.observations import LossStructure
+from greedw_p2p.programs.observations import LossStructure, TracedBatch
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.pytorch.model.masked_means import traced_loss
+from greedw_p2p.pytorch.model.loss_trace import traced_loss
 from greedw_p2p.pytorch.tensors import torch
 
 functional = torch.nn.functional
@@ -24,7 +24,9 @@ def depends_on_batch(loss, *, is_kept):
     batch = torch.randn(4, 2), torch.tensor([0, 1, 2, 1]), torch.full((4,), is_kept)
     structure = LossStructure()
     structure.samples = 4
-    traced_loss(SimpleNamespace(directory=Path(__file__).parent), compute, batch, structure)
+    traced_loss(
+        SimpleNamespace(directory=Path(__file__).parent), compute, TracedBatch(batch, structure)
+    )
     return structure.depends_on_batch
 
 

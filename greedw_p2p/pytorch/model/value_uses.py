@@ -1,0 +1,142 @@
+"""Decides from the source whether a Python value can affect the code that follows.
+
+A loss may read a number only to log it, or test a condition only to raise an error. Such a read has
+no effect on the gradient. The search follows the value through expressions and local variables.
+Any other use counts, and so does code without a source.
+"""
+
+import ast
+import linecache
+from collections.abc import Iterable
+from enum import IntEnum
+from functools import lru_cache
+from itertools import islice
+from types import FrameType
+from typing import Final, TypeAlias
+
+_OUTPUT_FUNCTIONS: Final = frozenset({
+    "add_scalar", "add_scalars", "add_text", "debug", "dump", "error", "info", "log", "log_dict",
+    "log_metric", "log_metrics", "print", "send", "sendall", "sendto", "set_description",
+    "set_postfix", "sleep", "warn", "warning", "warning_once", "write", "writerow",
+})  # fmt: skip
+"""They count only if their result is dropped, which rules out ``math.log``."""
+
+_Position: TypeAlias = tuple[int, int]
+
+
+class Use(IntEnum):
+    """The furthest effect of a value."""
+
+    REPORTED = 0
+    """It reaches only logs and errors."""
+
+    RETURNED = 1
+    OTHER = 2
+
+
+def use_of(frame: FrameType) -> Use:
+    """Return the use of the value that a frame's current instruction computes."""
+    positions = islice(frame.f_code.co_positions(), frame.f_lasti // 2, None)
+    line, last_line, column, last_column = next(positions)
+    if line is None or last_line is None or column is None or last_column is None:
+        return Use.OTHER
+    return _use_at(frame.f_code.co_filename, (line, column), (last_line, last_column))
+
+
+@lru_cache(maxsize=1024)
+def _use_at(path: str, start: _Position, end: _Position) -> Use:
+    source = _parsed(path)
+    node = source.node_around(start, end)
+    return Use.OTHER if node is None else source.use_of(node, frozenset())
+
+
+@lru_cache(maxsize=4)
+def _parsed(path: str) -> "_Source":
+    try:
+        return _Source(ast.parse("".join(linecache.getlines(path))))
+    except SyntaxError:  # the file has been edited since its import
+        return _Source(ast.parse(""))
+
+
+class _Source:
+    """The syntax tree of a file. ``followed`` has the variables whose uses are being examined."""
+
+    def __init__(self, tree: ast.Module) -> None:
+        self._parents: Final = {
+            child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)
+        }
+
+    def node_around(self, start: _Position, end: _Position) -> ast.AST | None:
+        """Return the innermost expression or statement that contains a span."""
+        found = None
+        for node in self._parents:  # outer nodes come first
+            if isinstance(node, ast.expr | ast.stmt):
+                node_end = node.end_lineno or 0, node.end_col_offset or 0
+                if (node.lineno, node.col_offset) <= start and end <= node_end:
+                    found = node
+        return found
+
+    def use_of(self, node: ast.AST, followed: frozenset[str]) -> Use:
+        """Return the use of a value that an expression computes or a statement gets."""
+        parent = self._parents.get(node)
+        if isinstance(node, ast.stmt):
+            return self._effect_of(node, followed)
+        if parent is None or isinstance(node, ast.NamedExpr | ast.Yield | ast.YieldFrom):
+            return Use.OTHER
+        if isinstance(parent, ast.Lambda):
+            return Use.REPORTED if _is_output(node) else Use.RETURNED
+        return self.use_of(parent, followed)
+
+    def _effect_of(self, statement: ast.stmt, followed: frozenset[str]) -> Use:
+        uses: Iterable[Use] = [Use.OTHER]
+        match statement:
+            case ast.Assert() | ast.Raise() | ast.Pass():
+                uses = []
+            case ast.Expr(value) if _is_output(value):
+                uses = []
+            case ast.Return():
+                uses = [Use.RETURNED]
+            case ast.If(_, body, orelse) | ast.For(_, _, body, orelse):
+                uses = (self._effect_of(one, followed) for one in (*body, *orelse))
+            case ast.Assign(targets):
+                uses = (self._use_of_target(one, followed) for one in targets)
+            case ast.AugAssign(target) | ast.AnnAssign(target):
+                uses = [self._use_of_target(target, followed)]
+            case _:
+                pass
+        return _furthest(uses)
+
+    def _use_of_target(self, target: ast.expr, followed: frozenset[str]) -> Use:
+        if isinstance(target, ast.Tuple):
+            return _furthest(self._use_of_target(one, followed) for one in target.elts)
+        function = self._function_of(target)
+        if not isinstance(target, ast.Name) or function is None:
+            return Use.OTHER
+        if target.id in followed:
+            return Use.REPORTED
+        nodes = list(ast.walk(function))
+        if any(isinstance(n, ast.Global | ast.Nonlocal) and target.id in n.names for n in nodes):
+            return Use.OTHER
+        names = (one for one in nodes if isinstance(one, ast.Name) and one.id == target.id)
+        reads = (one for one in names if isinstance(one.ctx, ast.Load))
+        return _furthest(self.use_of(one, followed | {target.id}) for one in reads)
+
+    def _function_of(self, node: ast.AST) -> ast.FunctionDef | None:
+        parent = self._parents.get(node)
+        if parent is None or isinstance(parent, ast.FunctionDef):
+            return parent
+        return self._function_of(parent)
+
+
+def _furthest(uses: Iterable[Use]) -> Use:
+    return max(uses, default=Use.REPORTED)
+
+
+def _is_output(node: ast.AST) -> bool:
+    if not isinstance(node, ast.Call):
+        return False
+    if any(isinstance(one, ast.NamedExpr) for one in ast.walk(node)):
+        return False
+    owner, _, name = ast.unparse(node.func).rpartition(".")
+    # TRL's trainers and their subclasses log by appending to a list.
+    return name in _OUTPUT_FUNCTIONS or (name == "append" and "_metrics" in owner)
