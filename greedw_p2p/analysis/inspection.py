@@ -1,6 +1,6 @@
 """The analysis of a program, which one worker makes for its job."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -10,6 +10,7 @@ import msgspec
 
 from greedw_p2p.analysis import fingerprint, plain_values, regrouping, sample_scan
 from greedw_p2p.analysis.job_checks import program_info, sample_readers
+from greedw_p2p.analysis.regrouping import RegroupingAnalysis
 from greedw_p2p.analysis.splitting import analyze_splitting
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
@@ -97,19 +98,12 @@ def inspect_program(
         is_flexible &= normalizes_parts or not splitting.has_batch_norm
         is_numpy = isinstance(backend, NumpyBackend)
         read = partial(_read_batch, program, backend, options.seed)
-        batches = sample_scan.first_batches(program, read)
-        grouping: regrouping.RegroupingAnalysis | None = regrouping.RegroupingAnalysis()
+        batches, grouping = sample_scan.first_batches(program, read), RegroupingAnalysis()
         if is_flexible and not (is_partial or splitting.slicing or splitting.has_batch_norm):
-            # Each machine must read the same samples, and compute any one of them in a pass.
-            may_regroup = train.count and splitting.samples_min == 1
-            allowed = program.regrouping_max if may_regroup else Regrouping.NONE
-            grouping = regrouping.find_regrouping(
-                program, backend, read, batches, splitting, allowed
+            splitting, grouping = _detect_padding(
+                program, backend, options.seed, batches, splitting, is_comparable=bool(train.count)
             )
-        if grouping is None:
-            splitting = _keeping_padding(program, backend, options.seed, batch, splitting)
             is_flexible = _allows_any_size(splitting, backend)
-            grouping = regrouping.RegroupingAnalysis()
         findings = ProgramFindings(
             splitting.kind,
             not splitting.obstacle,
@@ -256,29 +250,52 @@ def _detect_splitting(
     """Return the first way to split batches that is exact, or else the analysis without slicing."""
     if program.batch_size == 1:  # two samples never share a pass, and may not fit into one batch
         return SplitAnalysis(backend.declared_kind)
+    slicings = (None,) if program.obstacle else program.slicings
+    results = _analyses(program, backend, seed, batch, slicings)
+    return next(filter(_is_exact, results.values()), None) or results[None]
+
+
+def _analyses(
+    program: Program,
+    backend: ModelBackend,
+    seed: int,
+    batch: int,
+    slicings: Iterable[BatchSlicing | None],
+) -> dict[BatchSlicing | None, SplitAnalysis]:
+    """Analyze ways to split batches, until one is exact."""
     results: dict[BatchSlicing | None, SplitAnalysis] = {}
     with backend.observing() as observer:
-        for slicing in (None,) if program.obstacle else program.slicings:
+        for slicing in slicings:
             with suppress(SlicingError):
-                found = results[slicing] = _analyze(
-                    program, backend, observer, seed, batch, slicing
-                )
-                if not found.obstacle and not found.uncertainty:
-                    return found
-    return results[None]
+                results[slicing] = _analyze(program, backend, observer, seed, batch, slicing)
+                if _is_exact(results[slicing]):
+                    break
+    return results
 
 
-def _keeping_padding(
-    program: Program, backend: ModelBackend, seed: int, batch: int, own: SplitAnalysis
-) -> SplitAnalysis:
-    """Return an analysis whose parts are rows of the script's batches, or else whole batches."""
-    with backend.observing() as observer:
-        for slicing in filter(None, program.slicings):
-            with suppress(SlicingError):
-                found = _analyze(program, backend, observer, seed, batch, slicing)
-                if not found.obstacle and not found.uncertainty:
-                    return found
-    return replace(own, obstacle=regrouping.PADDING_OBSTACLE)
+def _is_exact(analysis: SplitAnalysis) -> bool:
+    return not (analysis.obstacle or analysis.uncertainty)
+
+
+def _detect_padding(
+    program: Program,
+    backend: ModelBackend,
+    seed: int,
+    batches: Sequence[sample_scan.ScannedBatch],
+    own: SplitAnalysis,
+    *,
+    is_comparable: bool,
+) -> tuple[SplitAnalysis, RegroupingAnalysis]:
+    """Confirm an analysis whose parts are collated alone, or return one that keeps the padding."""
+    read = partial(_read_batch, program, backend, seed)
+    # Each machine must read the same samples, and compute any one of them in a pass.
+    allowed = program.regrouping_max if is_comparable and own.samples_min == 1 else Regrouping.NONE
+    if (found := regrouping.find_regrouping(program, backend, read, batches, own, allowed)) is None:
+        size = len(batches[0].positions)
+        sliced = _analyses(program, backend, seed, size, filter(None, program.slicings))
+        exact = next(filter(_is_exact, sliced.values()), None)
+        return exact or replace(own, obstacle=regrouping.PADDING_OBSTACLE), RegroupingAnalysis()
+    return own, found
 
 
 def _analyze(
@@ -355,7 +372,7 @@ def _traced_obstacle(structure: LossStructure, uses_equal_fields: Callable[[], b
 
 def _allows_any_size(splitting: SplitAnalysis, backend: ModelBackend) -> bool:
     """Return whether the micro-batch size affects only random draws and batch normalization."""
-    return not (splitting.obstacle or splitting.uncertainty) and backend.allows_any_size
+    return _is_exact(splitting) and backend.allows_any_size
 
 
 def _bfloat16_gradients(layout: FlatLayout, backend: ModelBackend) -> Bfloat16Gradients | None:

@@ -9,8 +9,9 @@ Samples cannot prove that a loss ignores their grouping, so its operations decid
 Tests are the last check. ``splitting.py`` compares neighboring samples, whose sizes may be alike.
 Each test here compares one pass over unlike samples with two separate passes:
 
-3. The shortest sample and the longest one show the most padding. Fields with unrelated lengths get
-   their own pair. The pairs give the ``BatchShapes``, outside of which a batch keeps its padding.
+3. The shortest sample is padded to a middle one, and that to the longest. The shortest alone might
+   have too few tokens to show an effect. Fields with unrelated lengths get their own samples. These
+   tests give the ``BatchShapes``, outside of which a batch keeps its padding.
 4. Several small samples show an effect on a text's last token. If batches may be mixed, they are
    more than a batch.
 
@@ -20,6 +21,7 @@ must be cheap, because each member reads the whole step.
 
 import time
 from collections.abc import Sequence
+from itertools import pairwise
 from statistics import median, mode
 from typing import Final, NamedTuple
 
@@ -56,7 +58,7 @@ _EVEN_FRACTION: Final = 0.9
 """Samples count as equal if their mean size is over this fraction of a batch's largest."""
 
 _ROWS: Final = 4
-_PAIRS_MAX: Final = 3
+_CHAINS_MAX: Final = 3
 _READING_FRACTION_MAX: Final = 0.05
 """The longest time to measure a sample, relative to its time in a test. This rules out images and
 audio. Workers measure the true costs later."""
@@ -233,18 +235,18 @@ class _Analysis:
         dimensions = {len(one.lengths) for one in samples}
         if len(dimensions) != 1 or len(samples[0].lengths) > TESTED_LENGTHS_MAX:
             return None
-        pairs = [_extremes(samples, dimension) for dimension in range(dimensions.pop())]
-        widest = [(short.lengths[at], long.lengths[at]) for at, (short, long) in enumerate(pairs)]
-        tested = [(0, -1)] * len(pairs)
-        for _ in range(_PAIRS_MAX):
+        chains = [_extremes(samples, dimension) for dimension in range(dimensions.pop())]
+        widest = [(one[0].lengths[at], one[-1].lengths[at]) for at, one in enumerate(chains)]
+        tested = [(0, -1)] * len(chains)
+        for _ in range(_CHAINS_MAX):
             if not (missing := [at for at, span in enumerate(widest) if span != tested[at]]):
                 break
-            pair = pairs[max(missing, key=lambda at: _width(widest[at]))]
-            if not self._tests.passes(self._repeated([one.position for one in pair])):
+            chain = chains[max(missing, key=lambda at: _width(widest[at]))]
+            pairs = pairwise(one.position for one in chain)
+            if not all(self._tests.passes(self._repeated(pair)) for pair in pairs):
                 return None
-            spans = (
-                (min(both), max(both)) for both in zip(*(s.lengths for s in pair), strict=True)
-            )
+            lengths = zip(*(one.lengths for one in chain), strict=True)
+            spans = ((min(some), max(some)) for some in lengths)
             tested = [max(both, key=_width) for both in zip(tested, spans, strict=True)]
         shortest, longest = (tuple(span[end] for span in tested) for end in (0, 1))
         return BatchShapes(untested.collation, untested.fields, shortest, longest)
@@ -289,9 +291,11 @@ def _width(span: tuple[int, int]) -> int:
     return span[1] - span[0]
 
 
-def _extremes(samples: Sequence[ScannedSample], at: int) -> tuple[ScannedSample, ScannedSample]:
+def _extremes(samples: Sequence[ScannedSample], at: int) -> list[ScannedSample]:
+    """Return the shortest, the middle and the longest sample in one dimension, if they differ."""
     order = sorted(samples, key=lambda one: (one.lengths[at], one.size))
-    return order[0], order[-1]
+    chain = order[0], order[len(order) // 2], order[-1]
+    return list({one.lengths[at]: one for one in chain}.values())
 
 
 def _small_group(samples: Sequence[ScannedSample], rows: int) -> list[int]:

@@ -25,6 +25,7 @@ from greedw_p2p.adapters.recipes.step_values import (
     record,
     subject_of,
 )
+from greedw_p2p.adapters.script_code.bytecode import instructions_of
 from greedw_p2p.adapters.values.attribute_reads import AttributeReads, Function, called_functions
 from greedw_p2p.adapters.values.metric_states import MetricStates, is_metric, is_small_dict
 from greedw_p2p.adapters.values.value_trials import (
@@ -89,6 +90,7 @@ class LightningValues(StepValues):
     ) -> None:
         """``own_step`` calls the script's ``training_step`` at a position."""
         self._module, self._own_step = module, own_step
+        self.uses_batch_index = _uses_index(module.__class__.training_step)
         self._metrics = MetricStates(module)
         self._sites: dict[str, _Site] = {}
         self._columns: dict[str, ValueColumn] = {}
@@ -435,6 +437,14 @@ class LightningValues(StepValues):
             return torch.full_like(example, number)
         kind: Any = type(example)
         return kind(round(numbers[0]) if type(scalar_or_none(example)) is int else numbers[0])
+
+
+def _uses_index(training_step: Callable[..., object]) -> bool:
+    code = getattr(inspect.unwrap(training_step), "__code__", None)
+    if code is None or code.co_flags & inspect.CO_VARARGS:
+        return True
+    indices = code.co_varnames[: code.co_argcount][2:3]
+    return any(one.argval in indices for one in instructions_of(code))
 
 
 def loss_in(output: Any) -> Tensor:  # noqa: ANN401

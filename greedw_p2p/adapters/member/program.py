@@ -174,13 +174,11 @@ class ScriptProgram(AdmittedProgram):
     def regrouping_max(self) -> Regrouping:
         """The widest regrouping that keeps each batch's logged values and its index."""
         layout, recipe = self._layout, self._recipe
-        if self.obstacle:
+        # The tests of other padding see only the first step.
+        if self.obstacle or (self.late_step and self.batch_size > 1):
             return Regrouping.NONE
-        needs_batches = recipe.values.gets_batch_index or (
-            layout is not None and layout.has_batch_values
-        )
-        # Only batches with several samples are analyzed at a late step.
-        needs_batches |= self.batch_size == 1 and self.late_step > 0
+        needs_batches = recipe.values.gets_batch_index or self.late_step > 0
+        needs_batches |= layout is not None and layout.has_batch_values
         if recipe.settings.accumulate > 1 and not needs_batches:
             return Regrouping.ACROSS_BATCHES
         has_several = self.batch_size * recipe.settings.accumulate > 1
@@ -482,7 +480,12 @@ class ScriptProgram(AdmittedProgram):
         with self.guarding_step():
             batch = recipe.prepare(batch, position)
         tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
-        with self._guard.watching(position.step if self._is_step else None), collecting() as values:
+        knows_position = recipe.has_read_step() or recipe.values.uses_batch_index
+        with (
+            self._guard.watching(position.step if self._is_step else None),
+            collecting() as values,
+            self._terms.watching(knows_position=knows_position),
+        ):
             found: Any = recipe.loss(copy_batch(batch), position)
         if (
             found is not None

@@ -103,7 +103,8 @@ class StepValues:
     """The values that the job returns. The user's process finds them, and members get them."""
 
     gets_batch_index = False
-    """Whether the script's step gets the index of its batch."""
+    uses_batch_index = False
+    """Whether the script's step gets the index of its batch, and whether its code names it."""
 
     _missing: frozenset[str] = frozenset()
 

@@ -36,6 +36,7 @@ _SELECTIONS: Final = frozenset({"argwhere", "masked_select", "nonzero", "unique"
 _SCATTERS: Final = ("index_add", "index_copy", "index_put", "masked_scatter", "scatter", "setitem")
 _LABEL_EDITS: Final = frozenset({"masked_fill", "setitem", "where"})
 _SUMS: Final = frozenset({"add", "iadd", "isub", "radd", "rsub", "stack", "sub"})
+_COMPARISONS: Final = frozenset({"eq", "ge", "gt", "le", "lt", "ne"})
 _POOLING_READS: Final = frozenset({"__contains__", "allclose", "equal"})
 _SIZE_READS: Final = frozenset({"len", "nelement", "numel", "shape", "size"})
 
@@ -45,11 +46,13 @@ class _Count:
     """A number that depends on all samples of a batch; NaN if it is not a single count.
 
     A cross-entropy that shows no sign of ignored labels is not ``is_masked``. ``unlabeled.py``
-    handles its late ones.
+    handles its late ones. A count ``is_threshold`` if it compares the batch's largest value, for
+    example, with a limit.
     """
 
     value: float
     is_masked: bool = True
+    is_threshold: bool = False
 
 
 class _Rows(NamedTuple):
@@ -212,10 +215,10 @@ class _Trace:
             self._read_rows.add(_Rows(caller.site, range(self._samples), _has_varied(tensor)))
 
     def _note_counts(self, counts: frozenset[_Count]) -> None:
-        """Note a read of counts. Libraries branch on them only to choose a kernel."""
+        """Note a read of counts. Libraries use all but thresholds only to choose a kernel."""
         caller = self._callers.reader() if counts else None
-        if caller is not None and caller.code is Code.PROGRAM:
-            self._read |= counts
+        if caller is not None:
+            self._read |= {one for one in counts if one.is_threshold or caller.code is Code.PROGRAM}
 
     def _with_condition(self, origin: _Origin, source: Tensor, count: _Count) -> _Origin:
         origin = replace(origin, conditions=origin.conditions | {count})
@@ -247,6 +250,10 @@ class _Trace:
         count = None
         if name.endswith(_LOSSES) and kwargs.get("reduction", "mean") in {"mean", "batchmean"}:
             count = self._divisor(name, inputs, kwargs, first)
+        elif (
+            name in _COMPARISONS and origin.conditions and not (output.ndim or origin.uses_weights)
+        ):
+            count = _Count(math.nan, is_threshold=True) if self._callers.reader() else None
         elif name == "nanmean":
             count = _Count(float((~inputs[0].isnan()).sum()))
         elif name in _MEANS and first.selected is not None and is_reduced:

@@ -5,7 +5,7 @@ the trace looks for the branch itself:
 
 - The program's own code gets each size as a ``_Length``, which notes its comparisons. A comparison
   is a branch on the padding if its size differs between two traced passes.
-- Any code may read a value that is computed from positions, as LongRoPE reads the largest one.
+- Any code may read positions, or reduce them to one number, as LongRoPE takes the largest.
 - The bounds of a random draw may depend on the length, as those of NEFTune do.
 """
 
@@ -32,7 +32,7 @@ class PaddingTrace:
         self._callers: Final = callers
         self._structure: Final = structure
         self._positions: Final[Any] = WeakIdKeyDictionary()
-        """The tensors that are computed from a range, without the model's parameters."""
+        """The tensors that are computed only from ranges and single numbers."""
 
         self._length: Final = _length_type(self._note)
         self._sizes: dict[Hashable, set[Hashable]] | None = {}
@@ -53,16 +53,18 @@ class PaddingTrace:
         if name == "__len__" and inputs[0].ndim == 1 and self._is_length(result):
             if self._callers.is_program():
                 self._note(result)  # len() would drop the type
+        elif name == "tensor" and args and isinstance(args[0], self._length):
+            self._note(args[0].origin)
         elif name in RANDOM_FUNCTIONS:
             self._note_bounds(args, kwargs)
-        has_positions = name == "arange" or any(one in self._positions for one in inputs)
-        if not has_positions or any(isinstance(one, torch.nn.Parameter) for one in inputs):
+        known = [one in self._positions for one in inputs if one.ndim]
+        if name != "arange" and not (known and all(known)):
             return result
-        if name in VALUE_READS:
+        outputs = tensors_in(result)
+        if name in VALUE_READS or any(not one.ndim for one in outputs):
             self._structure.reads_positions |= self._callers.reader() is not None
-        for output in tensors_in(result):
-            if not output.requires_grad:
-                self._positions[output] = True
+        for output in outputs:
+            self._positions[output] = True
         return result
 
     def _is_length(self, size: int) -> bool:

@@ -21,6 +21,9 @@ _OUTPUT_FUNCTIONS: Final = frozenset({
 })  # fmt: skip
 """They count only if their result is dropped, which rules out ``math.log``."""
 
+_METRIC_STORES: Final = ("._metrics[", "._total_train_tokens")
+"""The attributes in which TRL's trainers and their subclasses collect the values to log."""
+
 _Position: TypeAlias = tuple[int, int]
 
 
@@ -109,13 +112,17 @@ class _Source:
     def _use_of_target(self, target: ast.expr, followed: frozenset[str]) -> Use:
         if isinstance(target, ast.Tuple):
             return _furthest(self._use_of_target(one, followed) for one in target.elts)
-        function = self._function_of(target)
+        if _is_metric_store(ast.unparse(target)):
+            return Use.REPORTED
+        function, is_item = self._function_of(target), isinstance(target, ast.Subscript)
+        target = target.value if isinstance(target, ast.Subscript) else target
         if not isinstance(target, ast.Name) or function is None:
             return Use.OTHER
         if target.id in followed:
             return Use.REPORTED
         nodes = list(ast.walk(function))
-        if any(isinstance(n, ast.Global | ast.Nonlocal) and target.id in n.names for n in nodes):
+        is_shared = any(_declares(one, target.id) for one in nodes)
+        if is_shared or (is_item and not any(_creates_dict(one, target.id) for one in nodes)):
             return Use.OTHER
         names = (one for one in nodes if isinstance(one, ast.Name) and one.id == target.id)
         reads = (one for one in names if isinstance(one.ctx, ast.Load))
@@ -132,11 +139,26 @@ def _furthest(uses: Iterable[Use]) -> Use:
     return max(uses, default=Use.REPORTED)
 
 
+def _declares(node: ast.AST, name: str) -> bool:
+    return isinstance(node, ast.Global | ast.Nonlocal) and name in node.names
+
+
+def _creates_dict(node: ast.AST, name: str) -> bool:
+    match node:
+        case ast.Assign([ast.Name(target)], ast.Dict()):
+            return target == name
+        case _:
+            return False
+
+
 def _is_output(node: ast.AST) -> bool:
     if not isinstance(node, ast.Call):
         return False
     if any(isinstance(one, ast.NamedExpr) for one in ast.walk(node)):
         return False
     owner, _, name = ast.unparse(node.func).rpartition(".")
-    # TRL's trainers and their subclasses log by appending to a list.
-    return name in _OUTPUT_FUNCTIONS or (name == "append" and "_metrics" in owner)
+    return name in _OUTPUT_FUNCTIONS or (name == "append" and _is_metric_store(owner))
+
+
+def _is_metric_store(source: str) -> bool:
+    return any(name in source for name in _METRIC_STORES)

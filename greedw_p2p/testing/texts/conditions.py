@@ -30,6 +30,9 @@ class DeviceModel:
     attention_tokens: float
     """The length at which attention costs as much as all other layers."""
 
+    download: float = 0
+    """The cost of copying the gradient to the host, for which a share's last pass waits."""
+
     def cost(self, texts: int, length: float) -> float:
         """Return the cost of a pass over texts that are padded to a length."""
         tokens = texts * length * (1 + length / self.attention_tokens)
@@ -104,5 +107,6 @@ def draw_text_fleet(seed: int, nodes: int | None = None) -> TextFleet:
         + (f" --nodes {nodes}" if nodes else ""),
     )
     is_mixed = batch_size == 1 or rng.random() < 0.7
+    models = tuple(replace(one, download=rng.choice((0, 1, 4)) * one.overhead) for one in models)
     regrouping = Regrouping.ACROSS_BATCHES if is_mixed else Regrouping.WITHIN_BATCHES
     return TextFleet(conditions, models, lengths, batch_size, regrouping)

@@ -29,11 +29,12 @@ class TextDevice(Device):
         self._jitter: Final = random.Random(f"passes/{conditions.seed}/{number}")  # noqa: S311
         length = fleet.padded_length(len(fleet.lengths))
         step_cost = conditions.batch / fleet.batch_size * self._model.cost(fleet.batch_size, length)
+        step_cost += self._model.download
         step_us = conditions.step_us / conditions.speeds[number]
         self._us_per_cost: Final = step_us / step_cost
         # A worker's timing at loading is a line through a small share and a whole step.
         small = min(2, fleet.batch_size)
-        small_us = self._us_per_cost * self._model.cost(small, length)
+        small_us = self._us_per_cost * (self._model.cost(small, length) + self._model.download)
         self._unit_us = max((step_us - small_us) / (conditions.batch - small), step_us / 200)
         self.fixed_units = max(step_us / self._unit_us - conditions.batch, 0)
 
@@ -53,9 +54,11 @@ class TextDevice(Device):
             passes = self._passes(step, range(run.start - first, run.start - first + run.units))
             for one in passes:
                 cost = self._model.cost(len(one), max(lengths[sample] for sample in one))
+                is_last = run is runs[-1] and one is passes[-1]
+                cost += is_last * self._model.download
                 pass_us = factor * cost * self._jitter.gauss(1, _PASS_NOISE)
                 if meter.is_timed(step.size_of(one), len(one)):
-                    meter.record_time(step.size_of(one), round(1_000 * pass_us))
+                    meter.record_time(step.size_of(one), round(1_000 * pass_us), is_last=is_last)
                 total_us += pass_us
                 computed += (UnitRun(first + sample, 1) for sample in one)
             meter.record_passes(run.units, list(map(step.size_of, passes)))
