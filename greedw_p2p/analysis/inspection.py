@@ -10,7 +10,7 @@ import msgspec
 
 from greedw_p2p.analysis import fingerprint, regrouping
 from greedw_p2p.analysis.job_checks import program_info, sample_readers
-from greedw_p2p.analysis.splitting import analyze_splitting
+from greedw_p2p.analysis.splitting import analyze_splitting, with_default_obstacle
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
     BATCH_NORM_OBSTACLE,
@@ -82,7 +82,11 @@ def inspect_program(
     _check_options(program, options)
     layout = FlatLayout.from_arrays(backend.buffers, backend.trained)
     with program.watch_files():
+        if not program.batch_size:
+            _check_variables(program, backend, recipe)
         splitting = _detect_splitting(program, backend, options.seed, batch)
+        if not (program.batch_size or options.micro_batch or "fastest" in options.option_names):
+            splitting = with_default_obstacle(splitting, has_loss_state=backend.has_loss_state)
         train, held_out = (fingerprint.fingerprint_of(*one) for one in sample_readers(program))
         steps = options.steps or options.epochs * -(-program.epoch_samples // batch)
         state_bytes, obstacle = (
@@ -277,8 +281,8 @@ def _analyze(
         content = _read_batch(program, backend, seed, group)
         if slicing is not None:
             content = BatchSlice(content, len(group), call.part or range(len(group)), slicing)
-        # A script promises the result of python.
-        if program.batch_size and not program.obstacle and call.part is None and call.term is None:
+        is_traceable = not program.obstacle and not isinstance(backend, NumpyBackend)
+        if is_traceable and call.part is None and call.term is None:
             structure.samples, content = len(positions), TracedBatch(content, structure)
         return observer(content, len(positions), call)
 
@@ -350,6 +354,17 @@ def _check_options(program: Program, options: ProgramOptions) -> None:
         raise ProgramError(
             f"--target-accuracy can never be reached: {program.name} has no accuracy",
             hint="define correct(model, batch), and hold samples out in data()",
+        )
+
+
+def _check_variables(program: Program, backend: ModelBackend, recipe: ModelRecipe) -> None:
+    samples = recipe.first_batch_size or min(DRY_RUN_SAMPLES, program.epoch_samples)
+    content = _read_batch(program, backend, recipe.seed, range(samples))
+    if name := backend.influential_variable(content, samples):
+        raise ProgramError(
+            f"loss() in {program.name} changes the variable {name}, on which the training depends. "
+            "Each machine would have its own, and checkpoints would lack it",
+            hint="keep it in a buffer of the model: register_buffer()",
         )
 
 

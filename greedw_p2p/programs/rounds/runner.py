@@ -408,7 +408,7 @@ class ProgramRunner:
         epoch, start, stop = micro_batch
         part, size = range(start, stop), self._program.batch_size
         if not size:
-            return self._batch_of(self._sample_indices(micro_batch), epoch)
+            return self._read_part_of_round(micro_batch)
         first = start - start % size
         whole = range(first, min(first + size, self._spec.samples))
         numbers = self._orders.at(epoch, whole)
@@ -424,13 +424,29 @@ class ProgramRunner:
             return corrected_part(read, part, whole)
         return batch
 
+    def _read_part_of_round(self, micro_batch: MicroBatch) -> Batch:
+        """Read a micro-batch of a program that has no batches of its own."""
+        epoch, start, stop = micro_batch
+        batch = self._batch_of(self._sample_indices(micro_batch), epoch)
+        first = start - start % self._spec.batch
+        part, whole = range(start, stop), range(first, first + self._spec.batch)
+        whole = whole[: self._spec.samples - first]
+        is_part = epoch != HELD_OUT and part != whole
+        if not (is_part and has_ignored_label(batch) and self._corrects_unlabeled):
+            return batch
+
+        def read(positions: Sequence[int]) -> Batch:
+            return self._batch_of(samples_at(self._orders, epoch, positions), epoch)
+
+        return corrected_part(read, part, whole)
+
     @cached_property
     def _corrects_unlabeled(self) -> bool:
-        """Whether a script's loss has passed as a mean over samples without any ignored label."""
+        """Whether the loss has passed as a mean over samples without any ignored label."""
         findings = None if self._spec.program is None else self._spec.program.findings
         if findings is None or not findings.is_splittable or findings.loss is not LossKind.MEAN:
             return False
-        positions = range(min(self._program.batch_size, self._spec.samples))
+        positions = range(min(self._program.batch_size or DRY_RUN_SAMPLES, self._spec.samples))
         return not has_ignored_label(self._batch_of(self._orders.at(0, positions), 0, positions))
 
     def _batch_of(self, numbers: Sequence[int], epoch: int, positions: Sequence[int] = ()) -> Batch:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from greedw_p2p.description.program_settings import LossKind, Precision
 from greedw_p2p.program_errors import LossError, ProgramError
-from greedw_p2p.programs.batches import copy_batch
+from greedw_p2p.programs.batches import WeightedBatches, copy_batch
 from greedw_p2p.programs.named_metrics import named_metrics
 from greedw_p2p.programs.observations import TracedBatch
 from greedw_p2p.programs.program import Batch, Program, correct_count
@@ -43,6 +43,9 @@ class LossFunction:
         Raises:
             ProgramError: ``loss()`` failed or returned an invalid result.
         """
+        if isinstance(batch, WeightedBatches) and not self._program.batch_size:
+            terms = (weight * self(one, seed)[0].reshape(()) for one, weight in batch.terms)
+            return sum(terms, torch.zeros((), device=self._device)), None
         name = self._program.name
         self._program.seed(seed)
         # Pass a copy, because the loss may modify its batch and may be called on it again.

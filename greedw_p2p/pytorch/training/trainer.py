@@ -228,7 +228,7 @@ class Trainer:
             self.state.guard.check()
             if self.backend.has_overflowed(total.loss_sum):
                 raise _GradientOverflowError
-            self.state.buffers.warn()
+            self.backend.check_buffers(losses, len(range(*self._spec.batch_range(round_number))))
             if sink is not None:
                 self.backend.sums.flush(sink)
             row = b"" if self._recording is None else self._recording.loss_values()
