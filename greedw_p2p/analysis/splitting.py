@@ -27,7 +27,7 @@ from typing import Final
 
 import numpy as np
 
-from greedw_p2p.description.program_settings import BatchSlicing, LossKind
+from greedw_p2p.description.program_settings import BATCH_NORM_OBSTACLE, BatchSlicing, LossKind
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.program_errors import ProgramError, UnsupportedError
 from greedw_p2p.programs.batches import SlicingError
@@ -191,6 +191,20 @@ def analyze_splitting(
         slicing,
         samples_min,
     )
+
+
+def with_default_obstacle(analysis: SplitAnalysis, *, has_loss_state: bool) -> SplitAnalysis:
+    """Return an analysis that keeps batches whole unless their parts are known to be exact.
+
+    Running statistics and other writes can depend on the batch in ways that no test shows.
+    """
+    obstacles = (
+        analysis.obstacle,
+        BATCH_NORM_OBSTACLE if analysis.has_batch_norm else "",
+        analysis.uncertainty,
+        "loss() changes buffers or variables" if has_loss_state else "",
+    )
+    return replace(analysis, obstacle=next(filter(None, obstacles), ""))
 
 
 def is_divisible(observe: Observe, samples: int, kind: LossKind) -> bool:

@@ -86,6 +86,11 @@ class ModelBackend(Protocol):
         ...
 
     @property
+    def has_loss_state(self) -> bool:
+        """Whether the loss writes tensors or variables, or gives another result when repeated."""
+        ...
+
+    @property
     def notes(self) -> Sequence[str]:
         """Notes for the program's author."""
         ...
@@ -117,6 +122,10 @@ class ModelBackend(Protocol):
 
     def dry_run(self, batch: Batch, seed: int) -> None:
         """Compute the training loss of a batch as a dry run, to check that it works."""
+        ...
+
+    def influential_variable(self, batch: Batch, samples: int) -> str:
+        """Return a Python variable that the loss changes and depends on; empty if there is none."""
         ...
 
     def score(self, batch: Batch, samples: int, seed: int) -> BatchScore:

@@ -61,6 +61,7 @@ class NumpyBackend:
         self.allows_any_size: Final = False
         """False, because numpy reports no out-of-memory error that a smaller size could avoid."""
 
+        self.has_loss_state = False
         self._program: Final = program
         self.notes: list[str] = []
         if program.gradient is None:
@@ -122,6 +123,11 @@ class NumpyBackend:
     def dry_run(self, batch: Batch, seed: int) -> None:
         """Compute the loss of a batch as a dry run."""
         self._loss(batch, seed)
+
+    def influential_variable(self, batch: Batch, samples: int) -> str:
+        """Return no name, because only the variables of PyTorch programs are searched."""
+        del batch, samples
+        return ""
 
     def add_gradient(self, batch: Batch, seed: int, sums: Sequence[Floats]) -> float:
         """Add the sum of a batch's gradients to ``sums``, and return its mean loss."""
@@ -203,6 +209,7 @@ class NumpyBackend:
         first_loss = self._loss(batch, seed)
         gradients = self._gradients(batch, seed)
         if not np.isclose(first_loss, self._loss(batch, seed), 1e-5, 0, equal_nan=True):
+            self.has_loss_state = True
             self.notes.append(NOT_REPEATABLE_NOTE)
         rng = np.random.default_rng(seed)
         directions = [rng.standard_normal(array.shape) for array in self.initial]

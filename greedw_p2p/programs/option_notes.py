@@ -5,6 +5,7 @@ from typing import Final
 
 from greedw_p2p.description.mode import normalization_note
 from greedw_p2p.description.program_settings import (
+    BATCH_NORM_OBSTACLE,
     LossKind,
 )
 from greedw_p2p.programs.observations import Inspection
@@ -41,8 +42,7 @@ def batch_notes(inspection: Inspection) -> Iterator[str]:
     elif splitting.obstacle and "local-steps" not in options.option_names:
         yield (
             f"{splitting.obstacle}, so each batch of {batch} is one micro-batch. That takes more"
-            " memory, and only one machine computes each round. To use all machines, give"
-            " --local-steps, or return (sum, weight) if the loss is a weighted mean"
+            f" memory, and only one machine computes each round. {_sharing_advice(inspection)}"
         )
     elif splitting.obstacle:
         yield f"{splitting.obstacle}, so each step of {batch} samples is one micro-batch"
@@ -54,6 +54,15 @@ def batch_notes(inspection: Inspection) -> Iterator[str]:
         )
     if splitting.has_batch_norm and micro_batch < batch and not inspection.has_flexible_micro_batch:
         yield normalization_note(micro_batch, batch)
+
+
+def _sharing_advice(inspection: Inspection) -> str:
+    if inspection.splitting.obstacle == BATCH_NORM_OBSTACLE:
+        return "--fastest splits batches anyway, which changes the result"
+    return (
+        "To use all machines, give --local-steps, or return (sum, weight) if the loss is a "
+        "weighted mean"
+    )
 
 
 def option_notes(program: Program, inspection: Inspection) -> Iterator[str]:

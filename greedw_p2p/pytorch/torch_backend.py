@@ -46,8 +46,10 @@ from greedw_p2p.pytorch.state.embedding_rows import EmbeddingRows
 from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.program_optimizer import OptimizerProbe, ProgramOptimizer
+from greedw_p2p.pytorch.state.python_variables import influential_variable
 from greedw_p2p.pytorch.state.share_sums import BucketSink, ShareSums
 from greedw_p2p.pytorch.tensors import Module, Tensor, TensorSlot, floats_of, torch
+from greedw_p2p.pytorch.variables import variables_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +103,7 @@ class TorchBackend:
         self.allows_any_size: Final = is_repeatable and all(
             map(is_of_batch_norm, dry_run.writes.written)
         )
+        self.has_loss_state: Final = not is_repeatable or bool(dry_run.writes.written)
         self.buffers: Final[Shapes] = tuple(
             (slot.name + CHANGE_SUFFIX * (slot in dry_run.trained), tuple(slot.storage.shape))
             for slot in dry_run.replicated
@@ -218,6 +221,14 @@ class TorchBackend:
         if self._dry_run.writes.in_backward:
             sums.add_changes(samples, self._program.accumulated, sink)
         return result
+
+    def check_buffers(self, losses: Sequence[MicroBatchLoss], round_samples: int) -> None:
+        """Raise ProgramError if these micro-batches' writes would not give a plain loop's buffers.
+
+        The batches of a loss that is known to write are split only on request.
+        """
+        is_split = any(one.samples < round_samples for one in losses)
+        self.state.buffers.check(allows_late_writes=not (is_split and self.allows_any_size))
 
     def has_overflowed(self, loss: float) -> bool:
         """Return whether the sums must be computed again, with the loss scale that is now set."""
@@ -357,6 +368,15 @@ class TorchBackend:
             self.sums.gradients.reset_scale(self._initial_scale)
             self.sums.clear()
             self.state.restore_initial()
+
+    def influential_variable(self, batch: Batch, samples: int) -> str:
+        """Return a Python variable that the loss changes and depends on; empty if there is none."""
+        if not (names := self._dry_run.writes.unreplicated):
+            return ""
+        variables = variables_of(self._program, self._dry_run.model)
+        with self.observing() as observer:
+            observe = partial(observer, batch, samples, LossCall(0))
+            return influential_variable([one for one in variables if one.name in names], observe)
 
     def _set_observed_state(self, call: LossCall) -> None:
         """Set the parameters and the step counters for a call."""

@@ -58,7 +58,7 @@ def test_one_machine_normalizes_whole_batches(make_program):
         ("in-batch negatives", {}, 24),
         ("mean", {"batch": 12}, 16),
         ("mean", {"micro_batch": 12}, 12),
-        ("mean", {"fastest": False}, 16),
+        ("mean", {"fastest": False}, 24),
     ],
 )
 def test_passes_stay_fixed_for_coupled_samples_small_batches_and_on_request(

@@ -70,7 +70,7 @@ INNER = attention_source("F.dropout(model[0](x)[:, :6])")
         (f"(model(x) - 1).square()[{MASK}].mean()", None),
         ("cross_entropy(model(x), y) + (torch.rand(()) < 0.3) * model(x).std()", None),
         ("cross_entropy(model(x), y, reduction='none').topk(6).values.mean()", None),
-        ("(model(x) - 1).square().sum() + 0 * (model[2].weight + 1e-6).sqrt().sum()", LossKind.SUM),
+        ("(model(x) - 1).square().sum() * (model[2].weight + 1e-6).sqrt().sum()", LossKind.SUM),
         ("(model(x)[:, 0] - y).square().mean().sqrt()", None),
         ("cross_entropy(model(x), y) + 0.1 * model(x).softmax(1).mean(0).square().sum()", None),
         ("cross_entropy(model(x - x.mean(0)), y)", None),
@@ -148,7 +148,8 @@ def test_unseedable_noise_is_noted_and_summed_loss_is_still_detected(
     noise = "torch.tensor(np.random.randn(len(x), 6), dtype=torch.float32) / 9"
     path = make_program(f"{NET}    return cross_entropy(model(x + {noise}), y, reduction='sum')")
     assert spec_of(path).program.findings.loss is LossKind.SUM
-    assert "it is not certain that micro-batches of 16" in notes_of(path)
+    assert "cannot hold fixed, so each batch of 32 is one micro-batch" in notes_of(path)
+    assert "it is not certain that micro-batches of 16" in notes_of(path, micro_batch=16)
 
 
 def test_configured_micro_batch_is_used_even_if_it_changes_the_loss(

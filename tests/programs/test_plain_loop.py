@@ -1,4 +1,4 @@
-"""Differential test: a program matches a plain PyTorch loop, or a note explains why not."""
+"""Differential test: a program matches a plain PyTorch loop."""
 
 from pathlib import Path
 
@@ -35,12 +35,19 @@ NEED_WHOLE_BATCHES = {
 
 
 def compare(path: Path, loss: str, *, is_adam: bool, seed: int, modes: str = "all") -> JobSpec:
+    """Compare the job with a plain loop, in micro-batches if the analysis finds them exact.
+
+    The model counts its steps in a buffer, so its batches are split only on request.
+    """
     # With a tiny epsilon, Adam amplifies the rounding error of a gradient near 0 to a full step.
     rule = {"optimizer": "adamw", "epsilon": 0.02} if is_adam else {"optimizer": "momentum"}
-    spec, notes = examine_program(path, batch=24, seed=seed, learning_rate=0.03, **rule)
+    options = {"batch": 24, "micro_batch": 16, "seed": seed, "learning_rate": 0.03}
+    spec, notes = examine_program(path, **options, **rule)
     if "batch normalization sees 16 samples at a time" in notes:
         assert "--micro-batch 24 gives a plain loop's result" in notes
         spec = changed_spec(spec, micro_batch_size=24)  # the note's advice must work
+    elif "micro-batches of 16 train differently from batches of 24" in notes:
+        spec = changed_spec(spec, micro_batch_size=24)
     plain = plain_loop(path, spec, loss)
     runs = [
         (Reduction.FLOAT32, 2),

@@ -278,16 +278,14 @@ def test_state_is_not_saved_after_a_late_write_to_a_parameter(
         rounds.replica.snapshot()
 
 
-def test_a_late_write_to_a_small_buffer_is_kept_with_one_warning(
-    make_program: MakeProgram, capfd: pytest.CaptureFixture[str]
+def test_a_late_write_to_a_small_buffer_is_kept_if_batches_are_whole(
+    make_program: MakeProgram,
 ) -> None:
-    rounds = enable_late_behavior(
-        Rounds(spec_of(make_program(net("if LATE: self.late = self.late / 2"))))
-    )
+    path = make_program(net("if LATE: self.late = self.late / 2"))
+    rounds = enable_late_behavior(Rounds(spec_of(path, batch=8, micro_batch_size=8)))
     rounds.step()
     rounds.step()
     assert rounds.arrays()["late"] == 0.25
-    assert capfd.readouterr().err.count("warning: loss() writes to late") == 1
 
 
 def test_micro_batch_that_exceeds_memory_is_rejected_before_the_first_round(

@@ -4,10 +4,11 @@ Every micro-batch starts from the agreed values, and only its changes are summed
 describes the encoding.
 """
 
-import sys
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from greedw_p2p.errors import Cause
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.buffers import HUGE_MIN, INFINITY_SENTINEL, NAN_SENTINEL, ZERO_SENTINEL
 from greedw_p2p.programs.flat_layout import ArrayLocation
 from greedw_p2p.programs.program import AccumulatedBatch
@@ -21,13 +22,7 @@ from greedw_p2p.pytorch.model.replicated_slots import (
 from greedw_p2p.pytorch.tensors import Tensor, TensorSlot, torch
 
 _EXACT_INTEGER_MAX: Final = 2**24
-"""float32 represents every integer up to this value."""
-
-_UNEXPECTED_WRITE: Final = (
-    "although it did not on the first batch. From now on it changes by the mean of the changes in"
-    " all micro-batches; --micro-batch as large as --batch gives a plain loop's result"
-)
-_LARGE_INTEGER: Final = "and its values have grown beyond 2**24: float32 rounds them from now on"
+"""float32 represents every integer up to this value, and rounds the next one to it."""
 
 
 class ReplicatedTensors:
@@ -61,13 +56,19 @@ class ReplicatedTensors:
             for slot in self._slots
             if slot.tensor.is_floating_point() and slot.tensor.element_size() < 4
         ]
-        self._expected = {s for s in self._slots if s in dry_run.writes.written or is_statistic(s)}
+        written = dry_run.writes.written
+        # The dry run may bypass a normalization layer, but not all of them.
+        normalizes = any(map(is_statistic, written))
+        self._is_unexpected = self._mask(
+            lambda slot: slot not in written and not (normalizes and is_statistic(slot))
+        )
+        self._findings: Final = self.stored.new_zeros((2, elements), dtype=torch.bool)
+        """The elements that have become too large integers, and those written unexpectedly."""
+
         self._statistics: Final[dict[torch.nn.BatchNorm1d, dict[str, slice]]] = {}
         for slot, span in self._spans.items():
             if is_statistic(slot) and is_normalization(slot.owner):
                 self._statistics.setdefault(slot.owner, {})[slot.key] = span
-        self._warned: set[TensorSlot] = set()
-        self._set_warning_masks()
         self.refresh()
 
     def master_of(self, slot: TensorSlot) -> Tensor | None:
@@ -112,10 +113,11 @@ class ReplicatedTensors:
         change = values - self._decoded
         if self._has_huge is not None:
             change = torch.where(self._has_huge, _change_of_huge(self.stored, values), change)
-        if self._unexpected_mask is not None:
-            self._needs_warning |= self._unexpected_mask & (change != 0)
-        if self._overflow_mask is not None:
-            self._needs_warning |= self._overflow_mask & (values.abs() > _EXACT_INTEGER_MAX)
+        if self._is_integer is not None:
+            is_large = values.abs() >= _EXACT_INTEGER_MAX
+            self._findings[0] |= self._is_integer & is_large & (change != 0)
+        if self._is_unexpected is not None:
+            self._findings[1] |= self._is_unexpected & (change != 0)
         return change
 
     def weight_statistics(self, change: Tensor, batch: AccumulatedBatch) -> None:
@@ -157,25 +159,31 @@ class ReplicatedTensors:
         self._read()
         self.keep_last()
 
-    def warn(self) -> None:
-        """Warn once about each tensor with an unexpected write or with too large integers."""
-        is_relevant = self._unexpected_mask is not None or self._overflow_mask is not None
-        if not is_relevant or not self._needs_warning.any():
-            return
-        needs_warning = self._needs_warning.cpu()
-        for slot, span in self._spans.items():
-            if needs_warning[span].any():
-                self._warned.add(slot)
-                detail = _LARGE_INTEGER if slot in self._expected else _UNEXPECTED_WRITE
-                sys.stderr.write(f"warning: loss() writes to {slot.name}, {detail}\n")
-        self._set_warning_masks()
+    def check(self, *, allows_late_writes: bool) -> None:
+        """Check the writes since the previous check.
 
-    def _set_warning_masks(self) -> None:
-        self._unexpected_mask = self._mask(lambda slot: slot not in self._expected | self._warned)
-        self._overflow_mask = self._mask(
-            lambda slot: not slot.tensor.is_floating_point() and slot not in self._warned
-        )
-        self._needs_warning = torch.zeros_like(self.stored, dtype=torch.bool)
+        Raises:
+            ProgramError: an integer is too large for float32, or the loss has written a tensor
+                that it did not write in the dry run, although that is not allowed.
+        """
+        is_relevant = self._is_unexpected is not None or self._is_integer is not None
+        if not is_relevant or not self._findings.any():
+            return
+        has_overflowed, is_written_late = self._findings.cpu().clone()
+        self._findings.zero_()
+        for slot, span in self._spans.items():
+            if has_overflowed[span].any():
+                raise ProgramError(
+                    f"the integer buffer {slot.name} has reached 2**24, above which float32 would "
+                    "round it. Count in larger units, or use floats"
+                )
+            if is_written_late[span].any() and not allows_late_writes:
+                raise ProgramError(
+                    f"loss() writes to {slot.name}, although it did not on the first batch. To "
+                    "keep batches whole, set --micro-batch to the batch size",
+                    cause=Cause.WROTE_TENSOR,
+                    subject=slot.name,
+                )
 
     def _mask(self, is_selected: Callable[[TensorSlot], bool]) -> Tensor | None:
         """Return a mask of the selected tensors' elements, or None if there are none."""

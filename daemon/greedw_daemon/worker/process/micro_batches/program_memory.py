@@ -89,7 +89,7 @@ def check_micro_batch(
     if needed_bytes > available:
         hint = f"use a smaller micro-batch: --micro-batch {dry_run_samples}"
         if spec.program and spec.program.findings and not spec.program.findings.is_splittable:
-            hint = "its loss needs whole batches, so choose a smaller --batch"
+            hint = "batches stay whole, so choose a smaller --batch"
         raise _too_large(needed_bytes, available, hint)
 
 
