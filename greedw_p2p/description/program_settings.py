@@ -32,6 +32,8 @@ samples, and the ``WeightSummary.projection`` of the frozen tensors."""
 SKETCH_BYTES_MAX: Final = 64
 """Maximum size of ``Fingerprint.sketch``. It is small because every log entry carries the spec."""
 
+UNREADABLE_MAX: Final = 16
+
 REFERENCE_BYTES_MAX: Final = 8192
 Reference = Annotated[bytes, msgspec.Meta(max_length=REFERENCE_BYTES_MAX)]
 """A script's encoded ``StepReference``, with which each worker is compared. It usually has about
@@ -82,6 +84,9 @@ class Fingerprint(Record, frozen=True):
     count: Counter = 0
     checksum: Counter = 0
     sketch: Annotated[bytes, msgspec.Meta(max_length=SKETCH_BYTES_MAX)] = b""
+    unreadable: Annotated[tuple[Counter, ...], msgspec.Meta(max_length=UNREADABLE_MAX)] = ()
+    """The positions of the reads that failed. They are not compared, so that a job can resume after
+    their files have been repaired."""
 
 
 WEIGHT_SUMS: Final = 17

@@ -94,7 +94,7 @@ _CHECKED_EPOCHS: Final = 3
 class ScriptProgram(AdmittedProgram):
     """The program whose functions come from a script's recipe."""
 
-    creates_models = may_skip_steps = False
+    creates_models = False
     sets_module_modes = declares_weight = True
     zero_loss = ZERO_LOSS
 

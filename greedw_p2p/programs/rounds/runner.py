@@ -21,7 +21,7 @@ import msgspec
 from greedw_p2p.data.permutation import EpochOrders
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import LossKind, Regrouping
-from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
+from greedw_p2p.description.progress import CONSECUTIVE_FAULTS_MAX
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import Cause, with_hint
 from greedw_p2p.passes.meter import WorkMeter
@@ -233,11 +233,32 @@ class ProgramRunner:
                 raise
             except ProgramError as error:
                 numbers = samples_at(self._orders, spec.epoch_of(round_number), part)
+                if not self._program.batch_size and not is_out_of_memory(error):
+                    numbers = self._failing_samples(round_number, part, compute, error) or numbers
                 raise error.at(format_samples(numbers)) from error
             if is_timed:
                 meter.record_time(sizes[-1], self._clock_ns() - started_ns)
             self._has_fit_in_memory |= spec.has_flexible_micro_batch or count == spec.unit_samples
         return results, sizes
+
+    def _failing_samples(
+        self,
+        round_number: int,
+        part: Sequence[int],
+        compute: Callable[[SampleBatch], object],
+        error: ProgramError,
+    ) -> list[int]:
+        """Return the samples of a pass that raise its error alone."""
+        epoch, seed = self._spec.epoch_of(round_number), self._seed(round_number, part[0])
+        failing: list[int] = []
+        for number in samples_at(self._orders, epoch, part):
+            try:
+                # The sample is duplicated, because some models fail on a batch of one.
+                compute(SampleBatch(self._batch_of([number] * 2, epoch), 2, seed, 2, is_last=False))
+            except ProgramError as own:
+                if own.problem == error.problem:
+                    failing.append(number)
+        return failing
 
     def _dealt_step(self, round_number: int) -> DealtStep | None:
         """Return a round's step for the current deal; None if it is not to be regrouped."""
@@ -289,9 +310,7 @@ class ProgramRunner:
         return True
 
     def fault_metrics(self, round_number: int, samples: int, fault: ProgramError) -> MetricSums:
-        """Return the metrics of samples that failed, which make the cluster skip their round.
-
-        After a lack of memory, the cluster first tries the samples on other machines.
+        """Return the metrics of samples that failed, which the cluster then tries elsewhere.
 
         Raises:
             ProgramError: this machine cannot continue the job. It then leaves the job and reports
@@ -306,7 +325,7 @@ class ProgramRunner:
         return MetricSums(samples, math.nan, 0, fault=_summarize_error(fault), diagnosis=diagnosis)
 
     def evaluate(self, start: int, count: int) -> MetricSums:
-        """Evaluate held-out samples. Those with a non-finite loss are excluded and reported.
+        """Evaluate held-out samples. If the loss is not finite, the fault names a cause.
 
         Raises:
             ProgramError: the program fails on a held-out sample.
@@ -321,28 +340,19 @@ class ProgramRunner:
             MicroBatch(HELD_OUT, first, min(first + size, stop))
             for first in range(start, stop, size)
         ]
-        batches, skipped = (
-            self._reader.batches(micro_batches, self._upcoming()),
-            list[int](),
-        )
+        batches = self._reader.batches(micro_batches, self._upcoming())
         for micro_batch in micro_batches:
             numbers = self._sample_indices(micro_batch)
             try:
-                scored = loss = self._score(next(batches), numbers)
-                if not math.isfinite(scored.loss_sum):
-                    loss = self._score_finite_samples(numbers, skipped)
+                score = self._score(next(batches), numbers)
+                if not math.isfinite(score.loss_sum):
+                    return MetricSums(count, math.nan, 0, fault=self._non_finite_fault(numbers))
             except ProgramError as error:
                 context = f"held-out {format_samples(numbers)} cannot be scored"
                 raise error.at(context) from error
-            sums = len(numbers), loss.loss_sum, scored.correct, loss.weight
-            total = total.plus(MetricSums(*sums, named=self._named_sums(loss)))
-        verb = "has" if len(skipped) == 1 else "have"
-        fault = (
-            f"held-out {format_samples(skipped)} {verb} a loss that is not finite"
-            if skipped
-            else ""
-        )
-        return total.plus(MetricSums(0, 0.0, 0, 0.0, len(skipped), fault))
+            sums = len(numbers), score.loss_sum, score.correct, score.weight
+            total = total.plus(MetricSums(*sums, named=self._named_sums(score)))
+        return total
 
     def _score(self, batch: Batch, numbers: Sequence[int]) -> BatchScore:
         """Evaluate a batch. One that is too small is repeated, and its sums are divided.
@@ -359,20 +369,16 @@ class ProgramRunner:
         correct = sums.correct // copies
         return BatchScore(sums.loss_sum / copies, correct, sums.weight / copies, named)
 
-    def _score_finite_samples(self, numbers: Sequence[int], skipped: list[int]) -> BatchScore:
-        """Evaluate the samples whose loss is finite, and add the others to ``skipped``."""
+    def _non_finite_fault(self, numbers: Sequence[int]) -> str:
+        """Name the held-out samples that make a batch's loss non-finite."""
 
-        def score(some: Sequence[int]) -> BatchScore:
-            seed = self._seed(-1, numbers[0])
-            return self._backend.score(self._batch_of(some, HELD_OUT), len(some), seed)
+        def loss_of(number: int) -> float:
+            # The sample is duplicated, because some models fail on a batch of one.
+            batch = self._batch_of([number] * 2, HELD_OUT)
+            return self._backend.score(batch, 2, self._seed(-1, numbers[0])).loss_sum
 
-        # Each sample is duplicated, because some models fail on a batch of one.
-        finite = [number for number in numbers if math.isfinite(score([number] * 2).loss_sum)]
-        scored = score(finite) if finite else BatchScore(math.nan)
-        if not math.isfinite(scored.loss_sum):
-            finite, scored = [], BatchScore(0.0)
-        skipped += sorted(set(numbers) - set(finite))
-        return scored
+        causes = [number for number in numbers if not math.isfinite(loss_of(number))]
+        return f"see held-out {format_samples(causes or numbers)}"
 
     def _named_sums(self, score: BatchScore) -> tuple[tuple[float, float], ...]:
         """Return a batch's metrics in the job's order. A missing metric gets weight 0."""
@@ -480,14 +486,17 @@ class ProgramRunner:
         """Count a round that failed on this machine.
 
         Raises:
-            ProgramError: ``CONSECUTIVE_SKIPS_MAX`` consecutive rounds failed, or the program does
+            ProgramError: ``CONSECUTIVE_FAULTS_MAX`` consecutive rounds failed, or the program does
                 something unsupported.
         """
         location = f"round {round_number + 1}"
         if isinstance(fault, UnsupportedError):
             raise ProgramError(with_hint(fault.problem, fault.hint)).at(location) from fault
-        if self._faults.add(round_number) >= CONSECUTIVE_SKIPS_MAX:
-            raise fault.at(location) from fault
+        if self._faults.add(round_number) >= CONSECUTIVE_FAULTS_MAX:
+            # Other machines have computed the earlier rounds, so the cause is this machine.
+            error = ProgramError(fault.problem, hint=fault.hint, cause=Cause.UNSUITABLE_DEVICE)
+            error.locations = fault.locations
+            raise error.at(location) from fault
 
     def _record_shortage(self, round_number: int, fault: ProgramError) -> None:
         """Count a round for which this machine lacks the memory.
