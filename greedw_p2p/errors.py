@@ -75,6 +75,9 @@ class Cause(StrEnum):
     OUT_OF_MEMORY = "out-of-memory"
     """The smallest pass of some samples exceeds a machine's memory. Another may compute them."""
 
+    DEVICE_LOST = "device-lost"
+    """Some samples have made a device unusable, as with a label that fails a kernel's assertion."""
+
     NOT_ADMITTED = "not-admitted"
     """A worker's samples, weights, loss or gradient differ from the script's."""
 

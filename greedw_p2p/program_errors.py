@@ -103,7 +103,7 @@ class LossError(ProgramError):
 
 
 class UnsupportedError(ProgramError):
-    """A program does something that cannot be trained correctly. Skipping a round does not help."""
+    """A program does something that cannot be trained correctly. A repetition does not help."""
 
 
 class AdmissionError(ProgramError):

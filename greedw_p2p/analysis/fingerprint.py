@@ -13,11 +13,12 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.data.permutation import hashed
-from greedw_p2p.description.program_settings import SKETCH_BYTES_MAX, Fingerprint
+from greedw_p2p.description.program_settings import SKETCH_BYTES_MAX, UNREADABLE_MAX, Fingerprint
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.shipping.relocation import original_text
@@ -69,7 +70,7 @@ def fingerprint_of(read: ReadSamples, size: int) -> Fingerprint:
     ):
         builder.add_chunk()
     found = builder.up_to(0)
-    return found if first == again else Fingerprint(found.count, found.checksum)
+    return found if first == again else msgspec.structs.replace(found, sketch=b"")
 
 
 def difference(expected: Fingerprint, read: ReadSamples, size: int) -> float:
@@ -77,7 +78,7 @@ def difference(expected: Fingerprint, read: ReadSamples, size: int) -> float:
 
     The result is infinite if integers, text or shapes differ.
     """
-    found = _FingerprintBuilder(read, size).up_to(expected.count)
+    found = _FingerprintBuilder(read, size, expected.unreadable).up_to(expected.count)
     if found.checksum != expected.checksum:
         return math.inf
     if len(found.sketch) != len(expected.sketch):
@@ -97,8 +98,9 @@ def _spread_indices(size: int) -> Iterator[int]:
 class _FingerprintBuilder:
     """Accumulates the fingerprint of a set."""
 
-    def __init__(self, read: ReadSamples, size: int) -> None:
+    def __init__(self, read: ReadSamples, size: int, unreadable: Sequence[int] = ()) -> None:
         self.count = 0
+        self._unreadable = list(unreadable)
         self._read, self._size, self._indices = read, size, _spread_indices(size)
         self._checksum = 0
         self._columns: dict[tuple[int, int], _Columns] = {}
@@ -110,15 +112,18 @@ class _FingerprintBuilder:
         """Read until ``count`` samples are covered, and return their fingerprint."""
         while self.count < min(count, self._size):
             self.add_chunk()
-        return Fingerprint(self.count, self._checksum, self._sketch())
+        unreadable = tuple(self._unreadable[:UNREADABLE_MAX])
+        return Fingerprint(self.count, self._checksum, self._sketch(), unreadable)
 
     def add_chunk(self) -> None:
         """Read the next samples."""
         numbers = list(islice(self._indices, _SAMPLES_PER_READ))
-        try:
-            samples = self._read(numbers)
-        except ProgramError:  # the error is reported when training reaches these samples
-            samples = ["unreadable"] * len(numbers)
+        samples: list[Any] = ["unreadable"] * len(numbers)
+        if self.count not in self._unreadable:
+            try:
+                samples = self._read(numbers)
+            except ProgramError:  # the error is reported when training reaches these samples
+                self._unreadable.append(self.count)
         factors = _random_factors(np.array(numbers, np.uint64))
         for sample, factor in zip(samples, factors.tolist(), strict=True):
             for position, leaf in enumerate(_leaves(sample)):

@@ -22,18 +22,17 @@ from greedw_p2p.reduction.parts import (
     NoiseSums,
 )
 
-CONSECUTIVE_SKIPS_MAX = 3
-"""Consecutive skipped rounds after which the job pauses. A bad sample can cause one skipped round;
-several in a row indicate a bug in the model or the program."""
+CONSECUTIVE_FAULTS_MAX = 3
+"""A machine on which a program raises in so many rounds in a row leaves the job."""
 
 SKIPS_MAX = 4
-"""Maximum distinct causes of skipped work in a job's state. Every log entry repeats them."""
+"""Maximum distinct causes of skipped work in a job's state of version 0.8.0 or earlier."""
 
 
 class JobPhase(StrEnum):
     """A job's lifecycle phase in the log.
 
-    A paused job has ended like a stopped one, but is meant to be resumed with other settings.
+    A paused job has ended like a stopped one, before a round that has failed.
     """
 
     RUNNING = "running"
@@ -103,10 +102,10 @@ class JobState(Record, frozen=True):
     over the samples that the latest entry trained on, each measured before its round's update. The
     floats are not used for planning.
 
-    ``consecutive_skips`` counts the latest consecutive skipped rounds, whose results were not
-    applied. ``skipped_rounds`` is the total for the job, and ``skipped_samples`` counts the samples
-    of skipped local steps in the other rounds. ``skips`` holds the latest causes. ``held_out_loss``
-    omits ``held_out_skipped`` samples, which ``held_out_fault`` names.
+    Only releases up to 0.8.0 skipped work. ``consecutive_skips`` counts the latest consecutive
+    skipped rounds, ``skipped_rounds`` all of them, and ``skipped_samples`` the samples of skipped
+    local steps. ``skips`` holds the latest causes. ``held_out_loss`` omits ``held_out_skipped``
+    samples, which ``held_out_fault`` names.
     """
 
     spec: JobSpec
@@ -176,7 +175,7 @@ class JobState(Record, frozen=True):
         if evaluations:
             done, metric_sums = evaluations[-1].rounds_done, evaluations[-1].metrics
             after = msgspec.structs.replace(
-                after.with_skipped_held_out(metric_sums.skipped, [metric_sums.fault]),
+                after,
                 evaluated=done,
                 accuracy=metric_sums.correct / metric_sums.samples,
                 held_out_loss=metric_sums.mean_loss,
@@ -186,12 +185,12 @@ class JobState(Record, frozen=True):
         is_done = after.has_no_round_left or after.has_reached_target or has_final_evaluation
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
 
-    def after_skipped_round(
+    def after_failed_round(
         self, faults: Sequence[Fault], failures: Sequence[Fault] = ()
     ) -> "JobState":
-        """Return the state after a skipped round, whose result was not applied.
+        """Return the job that has paused before a round whose result is unusable.
 
-        A script's job fails before that round instead, because the script alone would not skip it.
+        A script's job fails instead, because the script computes that step itself.
 
         Args:
             faults: why the round's result is unusable.
@@ -200,40 +199,35 @@ class JobState(Record, frozen=True):
         diagnosis = primary_diagnosis(fault.diagnosis for fault in faults)
         if self.spec.script is not None:
             return self.ended(JobPhase.FAILED, self._step_failure(faults), diagnosis)
-        done, consecutive = self.next_round + 1, self.consecutive_skips + 1
-        after = msgspec.structs.replace(
-            self,
-            next_round=done,
-            consecutive_skips=consecutive,
-            reason=f"round {done} was skipped: {'; '.join(map(str, faults))}"[:TEXT_CHARS_MAX],
-            skipped_rounds=self.skipped_rounds + 1,
-            skips=_quoting(self._skips_with(faults, is_whole_round=True), faults),
-        )
-        if consecutive < CONSECUTIVE_SKIPS_MAX:
-            is_done = after.has_no_round_left
-            return msgspec.structs.replace(after, phase=JobPhase.FINISHED) if is_done else after
-        all_faults = self.with_earlier_machines((*faults, *failures))
-        advice = self._resume_advice(consecutive, is_numeric=all(one.is_numeric for one in faults))
-        causes = "\n".join(map(str, all_faults))[: TEXT_CHARS_MAX - len(str(advice)) - 2]
+        advice = self._resume_advice(is_numeric=all(fault.is_numeric for fault in faults))
+        causes = "\n".join(map(str, group_by_cause((*faults, *failures))))
+        causes = f"round {self.next_round + 1:,} has failed: {causes}"
+        causes = causes[: TEXT_CHARS_MAX - len(str(advice)) - 2]
         problem = causes + ("\n" if "\n" in causes else ". ") + advice.problem
         advice = msgspec.structs.replace(advice, problem=problem)
-        paused = after.ended(JobPhase.PAUSED, str(advice), diagnosis, all_faults)
+        paused = self.ended(JobPhase.PAUSED, str(advice), diagnosis)
         return msgspec.structs.replace(paused, advice=advice)
 
-    def _resume_advice(self, skipped_rounds: int, *, is_numeric: bool) -> ResumeAdvice:
-        problem = f"{skipped_rounds} rounds in a row were skipped"
+    def _resume_advice(self, *, is_numeric: bool) -> ResumeAdvice:
         resume = f"greedw resume {self.spec.id}"
-        remedy = "Fix the error"
-        if is_numeric and self.spec.has_optimizer:
-            remedy = "Set a smaller learning rate in optimizer()"
-        elif is_numeric and self.spec.has_rule:
+        if not is_numeric:
             return ResumeAdvice(
-                problem,
+                f"The earlier rounds are saved: greedw export {self.spec.id} writes their weights. "
+                "If the error is in the program or its files, correct them and train again",
+                "To repeat the round and continue",
+                resume,
+            )
+        if self.spec.has_rule:
+            return ResumeAdvice(
+                "A sample may contain NaN, or the learning rate may be too high",
                 "To continue from the newest checkpoint with a smaller learning rate",
                 f"{resume} --lr {self.spec.rule.learning_rate / 10:g}",
             )
+        remedy = "Fix the error"
+        if self.spec.has_optimizer:
+            remedy = "Check the samples for NaN, or set a smaller learning rate in optimizer(),"
         return ResumeAdvice(
-            f"{problem}. {remedy} and train again", "Or continue from the newest checkpoint", resume
+            f"{remedy} and train again", "Or continue from the newest checkpoint", resume
         )
 
     def _step_failure(self, faults: Sequence[Fault]) -> str:
@@ -244,32 +238,6 @@ class JobState(Record, frozen=True):
         if all(fault.is_numeric for fault in faults):
             text += ". Check the samples for NaN, or lower the learning rate"
         return text[:TEXT_CHARS_MAX]
-
-    def with_earlier_machines(self, faults: Sequence[Fault]) -> tuple[Fault, ...]:
-        """Group faults by cause, adding the machines that skipped work for that cause before."""
-        causes = {fault.cause for fault in faults}
-        return group_by_cause((*faults, *(s.fault for s in self.skips if s.fault.cause in causes)))
-
-    def with_skipped_steps(self, samples: int, faults: Sequence[Fault]) -> "JobState":
-        """Return the state with skipped local steps recorded for the next round."""
-        return msgspec.structs.replace(
-            self,
-            skipped_samples=self.skipped_samples + samples,
-            skips=self._skips_with(faults, is_whole_round=False),
-        )
-
-    def with_skipped_held_out(self, samples: int, faults: Sequence[str]) -> "JobState":
-        """Return the state with the latest evaluation's skipped samples and their causes."""
-        fault = "; ".join(sorted(set(faults) - {""}))[:TEXT_CHARS_MAX] if samples else ""
-        return msgspec.structs.replace(self, held_out_skipped=samples, held_out_fault=fault)
-
-    def _skips_with(self, faults: Sequence[Fault], *, is_whole_round: bool) -> tuple[Skip, ...]:
-        """Return ``skips`` with the faults of round ``next_round`` merged in."""
-        skips = {skip.fault.cause: skip for skip in self.skips}
-        for fault in faults:
-            first = skips.get(fault.cause, Skip(fault, self.next_round + 1, is_whole_round))
-            skips[fault.cause] = msgspec.structs.replace(first, fault=first.fault.merged(fault))
-        return tuple(skips.values())[-SKIPS_MAX:]
 
     @property
     def newest_evaluation(self) -> HeldOutLoss | None:
@@ -306,19 +274,15 @@ class JobState(Record, frozen=True):
         return msgspec.structs.replace(after, phase=JobPhase.FINISHED)
 
     def ended(
-        self,
-        phase: JobPhase,
-        reason: str,
-        diagnosis: Diagnosis = NO_DIAGNOSIS,
-        faults: Sequence[Fault] = (),
+        self, phase: JobPhase, reason: str, diagnosis: Diagnosis = NO_DIAGNOSIS
     ) -> "JobState":
-        """Return the state after a pause, stop or failure, whose ``reason`` quotes ``faults``."""
+        """Return the state after a pause, stop or failure."""
         return msgspec.structs.replace(
             self,
             phase=phase,
             reason=reason[:TEXT_CHARS_MAX],
             ended_by=diagnosis,
-            skips=_quoting(self.skips, faults),
+            skips=tuple(msgspec.structs.replace(one, is_in_reason=False) for one in self.skips),
             advice=None,
         )
 
@@ -340,11 +304,3 @@ class JobState(Record, frozen=True):
             and self.next_round > self.evaluated
             and not self.spec.continues_after(self.next_round)
         )
-
-
-def _quoting(skips: Sequence[Skip], faults: Sequence[Fault]) -> tuple[Skip, ...]:
-    """Return the skips of a job whose new reason quotes ``faults``."""
-    causes = {fault.cause for fault in faults}
-    return tuple(
-        msgspec.structs.replace(skip, is_in_reason=skip.fault.cause in causes) for skip in skips
-    )

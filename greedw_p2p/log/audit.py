@@ -69,10 +69,10 @@ class FaultKind(StrEnum):
     """The contributions do not cover each sample of the round exactly once."""
 
     SKIPPED_ROUND = "passed-over"
-    """The round was skipped: its gradients were not finite, or the program raised an exception."""
+    """A release up to 0.8.0 has skipped the round, after an exception or non-finite gradients."""
 
     SKIPPED_STEPS = "skipped-steps"
-    """Some of the round's local steps were skipped, so their samples are missing."""
+    """Such a release has skipped some of the round's local steps, so their samples are missing."""
 
     NOT_RECORDED = "not-kept"
     """The trail already holds ``RUNS_MAX`` runs, so the round is not recorded and may appear

@@ -27,8 +27,8 @@ from greedw_p2p.membership.roster import Roster
 from greedw_p2p.node.effects import Persist
 from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.node.stats.ages import MeasurementAges
+from greedw_p2p.node.stats.failed_shares import FailedShares
 from greedw_p2p.node.stats.measurements import Measurements
-from greedw_p2p.node.stats.memory_shortages import MemoryShortages
 from greedw_p2p.node.stats.slow_rounds import SlowRoundDetector
 from greedw_p2p.node.stats.stall_reason import OtherVersion, StallReason
 
@@ -186,7 +186,7 @@ class Context:
     """Running nodes of this cluster with a different version of greedw; diagnostic only."""
 
     measurements: Measurements = field(default_factory=Measurements)
-    memory_shortages: MemoryShortages = field(default_factory=MemoryShortages)
+    failed_shares: FailedShares = field(default_factory=FailedShares)
     slow_rounds: SlowRoundDetector = field(default_factory=SlowRoundDetector)
     final_digests: dict[JobId, dict[str, str]] = field(
         default_factory=dict[JobId, "dict[str, str]"]

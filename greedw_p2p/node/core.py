@@ -614,8 +614,8 @@ class Node:
                 self._on_request(sender, message)
             case m.PrepareJob() | m.JobPrepared() | m.DataFetchStatus():
                 self._submission.on_message(sender, message)
-            case m.MemoryShortageNotice():
-                self._leading.on_memory_shortage(sender, message)
+            case m.FailedSharesNotice():
+                self._leading.on_failed_shares(sender, message)
             case m.InstallStatus():
                 self._submission.installations.on_status(sender, message)
             case m.Prepare() | m.Promise() | m.Nack() | m.AttemptFailureReport():

@@ -42,7 +42,7 @@ _last_imported: Final[list["FunctionProgram"]] = []
 class FunctionProgram(Program):
     """The program that the functions of an imported file define."""
 
-    creates_models = may_skip_steps = True
+    creates_models = True
     sets_module_modes = declares_weight = repeats_samples = False
     zero_loss = 0.0
 

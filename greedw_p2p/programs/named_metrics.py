@@ -1,6 +1,5 @@
 """Calls a program's ``metrics(model, batch)``, and checks what it returns."""
 
-import math
 import re
 from typing import Any, Final
 
@@ -16,7 +15,7 @@ _HINT: Final = 'return a dict of means over the batch, or of (sum, weight): {"ma
 def named_metrics(
     program: Program, model: object, batch: Batch, samples: int
 ) -> dict[str, tuple[float, float]]:
-    """Return the (sum, weight) of each metric. A value that is not finite gets no weight.
+    """Return the (sum, weight) of each metric. Both may be NaN or infinite.
 
     Raises:
         ProgramError: ``metrics()`` failed or returned an invalid result.
@@ -45,4 +44,4 @@ def _sum_and_weight(value: Any, samples: int) -> tuple[float, float]:  # noqa: A
     total, weight = map(float, value) if is_pair(value) else (float(value) * samples, samples)
     if weight < 0:
         raise ValueError(f"the weight {weight:g} is negative")
-    return (total, float(weight)) if math.isfinite(total + weight) else (0.0, 0.0)
+    return (total, float(weight)) if weight else (0.0, 0.0)

@@ -113,9 +113,6 @@ class Program(ABC):
     declares_weight: ClassVar[bool]
     """Whether a pair that the loss returns is known to be ``(sum, weight)``."""
 
-    may_skip_steps: ClassVar[bool]
-    """Whether training continues after a step whose loss is not finite."""
-
     zero_loss: ClassVar[float]
     """The loss per sample that is reported for a computed loss of exactly 0."""
 
@@ -399,7 +396,7 @@ class Program(ABC):
                     try:
                         parts += _exact_parts(self.samples(data, [number], 0, 0, split)[0])
                     except ProgramError:
-                        parts.append("?")  # a round with this sample will be skipped
+                        parts.append("?")  # the round with this sample reports the error
         return zlib.crc32("\n".join(parts).encode(errors="surrogatepass"))
 
     def _validate_splits(self, splits: Any) -> tuple[Sequence[Any], Sequence[Any]]:  # noqa: ANN401

@@ -72,12 +72,11 @@ class MetricSums(Record, frozen=True):
     authoritative. ``correct`` counts the samples whose most likely class is the true one.
 
     ``weight`` is the sum of the weights that a program's loss returned, or 0 if it returns none.
-    ``skipped`` counts the samples that are missing from ``loss_sum``: the samples of local SGD
-    steps that were discarded because of an exception or non-finite values, and held-out samples
-    whose loss is not finite. ``fault`` names the first cause of skipped samples or of a non-finite
-    loss, if the job knows it, and ``diagnosis`` classifies it.
+    ``skipped`` counts the samples that a release up to 0.8.0 has omitted from ``loss_sum``.
+    ``fault`` names the first cause of a non-finite loss, if the job knows it, and ``diagnosis``
+    classifies it.
 
-    ``named`` has a finite (sum, weight) for each of a program's named metrics, in the order of
+    ``named`` has a (sum, weight) for each of a program's named metrics, in the order of
     ``ProgramFindings.metric_names``. It is empty unless held-out samples were evaluated.
     ``noise`` is reserved. ``step_values`` is empty except in a script's round. ``deal`` is a
     checksum of the positions to which a step's samples were dealt, or 0. A sum of different deals

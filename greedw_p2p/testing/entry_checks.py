@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
-from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX, JobPhase
+from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import (
     EntryId,
     JobId,
@@ -67,26 +67,17 @@ def _check_suspensions(
     require(least <= 1 <= most, f"{label} gives the job's members a majority of {most}, not of 1")
 
 
-def check_skipped_round(
+def check_pause(
     require: Require, before: Entry, entry: Entry, faulty: AbstractSet[tuple[JobId, int]]
 ) -> None:
-    """Check that only ``faulty`` rounds are skipped, and that the skip limit holds."""
-    previous_job, job = running_job(before), entry.job
-    if (
-        previous_job is None
-        or job is None
-        or job.consecutive_skips <= previous_job.consecutive_skips
-    ):
+    """Check that a job pauses only before one of the ``faulty`` rounds."""
+    job = entry.job
+    if running_job(before) is None or job is None or job.phase is not JobPhase.PAUSED:
         return
-    label = f"entry {entry.index} of {short(entry.lineage)}"
-    number = previous_job.next_round
     require(
-        (job.spec.id, number) in faulty,
-        f"{label} skips round {number}, whose gradients were finite",
-    )
-    require(
-        job.consecutive_skips < CONSECUTIVE_SKIPS_MAX or job.phase is not JobPhase.RUNNING,
-        f"{label} continues the job after {job.consecutive_skips} consecutive skipped rounds",
+        (job.spec.id, job.next_round) in faulty,
+        f"entry {entry.index} of {short(entry.lineage)} pauses the job before round "
+        f"{job.next_round}, whose gradients were finite",
     )
 
 
@@ -96,13 +87,8 @@ def _check_job(require: Require, before: Entry, entry: Entry, label: str) -> Non
     if previous_job is not None:
         require(job is not None and job.spec == previous_job.spec, f"{label} drops the running job")
         if job is not None and not entry.kind.trains:
-            skipped = (
-                job.consecutive_skips - previous_job.consecutive_skips
-                if entry.kind is EntryKind.CONFIG
-                else 0
-            )
-            advanced = job.next_round - previous_job.next_round
-            require(advanced == skipped in (0, 1), f"{label} skips samples without a round")
+            is_same = job.next_round == previous_job.next_round
+            require(is_same, f"{label} skips samples without a round")
     elif job != before.job:
         starts = job is not None and job.next_round == job.spec.first_round
         require(

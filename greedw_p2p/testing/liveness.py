@@ -98,9 +98,9 @@ class LivenessCheck:
             for host in healthy
             if not any(self._is_unreachable_pair(host.node_id, other.node_id) for other in unpaused)
         ]
-        lack_memory = all(host.program.shortage_round == job.next_round for host in connected)
-        if lack_memory and not all(host.has_live_workers for host in unpaused):
-            return frozenset()  # the only worker that may have the memory must first restart
+        have_failed = all(host.program.failed_round == job.next_round for host in connected)
+        if have_failed and not all(host.has_live_workers for host in unpaused):
+            return frozenset()  # the only worker that may compute the samples must first restart
         members = frozenset(host.member.id for host in connected)
         history = self._histories[self._recovery.newest]
         state = history.states[history.chosen[history.newest]]

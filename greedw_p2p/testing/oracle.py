@@ -30,7 +30,7 @@ from greedw_p2p.node import effects, events
 from greedw_p2p.node.consensus.parameter_repair import reference_member
 from greedw_p2p.testing.arithmetic import UNREPAIRED, gradient, value_of, with_rounding
 from greedw_p2p.testing.attempt import SimAttempt
-from greedw_p2p.testing.entry_checks import check_entry, check_skipped_round
+from greedw_p2p.testing.entry_checks import check_entry, check_pause
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.liveness import LivenessCheck
 from greedw_p2p.testing.oracle_history import LineageHistory, state_after
@@ -377,7 +377,7 @@ class Oracle:
         )
         before_id = history.chosen[before.index]
         check_entry(self._require, before, before_id, entry, self.queue.busy)
-        check_skipped_round(self._require, before, entry, self._non_finite_rounds)
+        check_pause(self._require, before, entry, self._non_finite_rounds)
         self.queue.check_entry(before, entry, entry_id)
         history.chosen[entry.index] = entry_id
         history.newest = entry.index

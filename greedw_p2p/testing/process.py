@@ -382,8 +382,9 @@ class SimProcess:
         metric_sums = MetricSums(units, loss_sum, units // 2)
         if self._lacks_memory:
             metric_sums = MEMORY_FAULT.as_failure(units)
-            self._program.shortage_round = request.round_number
+            self._program.failed_round = request.round_number
         elif request.round_number in faulty_rounds:
+            self._program.failed_round = request.round_number
             diagnosis = Diagnosis(location=f"sample {units}")
             metric_sums = MetricSums(
                 units, loss_sum, units // 2, fault=SAMPLE_ERROR, diagnosis=diagnosis
@@ -438,11 +439,11 @@ class SimProcess:
             self._lacks_memory = self._program.lacks_memory_for(UnitRun(start, end - start))
             if self._lacks_memory:
                 break
+            self._is_faulty = False
             failure_mode = self._program.failure_for(UnitRun(start, end - start))
             if failure_mode is not None:
                 yield from self._simulate_failure(failure_mode, solo.next_round)
             if self._is_faulty or not self._host.is_finite_at(self._host.node_id, solo.next_round):
-                self._is_faulty = False
                 break
             round_us = FIXED_US + (end - start) * self._host.unit_us
             yield round_us
@@ -475,7 +476,11 @@ class SimProcess:
             solo.delivered, result = self._live, ContentDigest(self._live)
         elif self._lacks_memory:
             metric_sums = MEMORY_FAULT.as_failure(0)
-            self._program.shortage_round = solo.next_round
+            self._program.failed_round = solo.next_round
+        elif self._is_faulty:
+            diagnosis = Diagnosis(location=f"sample {self._spec.batch_range(solo.next_round)[0]}")
+            metric_sums = MetricSums(0, math.nan, 0, fault=SAMPLE_ERROR, diagnosis=diagnosis)
+            self._program.failed_round = solo.next_round
         solo.first_round, solo.elapsed_us = solo.next_round, 0
         evaluations, solo.evaluations = tuple(solo.evaluations), []
         self._has_computed |= rounds > 0

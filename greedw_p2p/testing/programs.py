@@ -1,7 +1,7 @@
 """Injected failures of a simulated job's program on one host.
 
 A simulated worker handles them as a real one does (``greedw_p2p.programs.rounds.runner``). A round
-in which a sample raises has non-finite gradients, and ``CONSECUTIVE_SKIPS_MAX`` such rounds in a
+in which a sample raises has non-finite gradients, and ``CONSECUTIVE_FAULTS_MAX`` such rounds in a
 row end the process permanently. A process that crashes or hangs is restarted a limited number of
 times.
 """
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from enum import StrEnum
 from typing import Final
 
-from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
+from greedw_p2p.description.progress import CONSECUTIVE_FAULTS_MAX
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import Cause
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
@@ -52,8 +52,8 @@ class SimProgram:
         self.long_samples: range = range(0)
         """Positions in each epoch whose samples exceed this host's memory."""
 
-        self.shortage_round: int | None = None
-        """The newest round for which this host has lacked the memory."""
+        self.failed_round: int | None = None
+        """The newest round in which a sample has raised, or has exceeded this host's memory."""
 
         self.faulty_rounds: set[int] = set()
         """Rounds in which a sample raised during this host's latest share of the round."""
@@ -109,4 +109,4 @@ class ConsecutiveFaultCounter:
         if round_number != self._newest:
             self._count = self._count + 1 if round_number == self._newest + 1 else 1
         self._newest = round_number
-        return self._count >= CONSECUTIVE_SKIPS_MAX
+        return self._count >= CONSECUTIVE_FAULTS_MAX

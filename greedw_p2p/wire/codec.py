@@ -124,7 +124,7 @@ KIND_OF: Final[dict[type[Record], int]] = {
     messages.StopScript: 102,
     messages.RankMessage: 103,
     messages.PathSlow: 104,
-    messages.MemoryShortageNotice: 110,
+    messages.FailedSharesNotice: 110,
     whole_runs.RunOrders: 111,
     whole_runs.HostReport: 112,
     whole_runs.HostProgress: 113,

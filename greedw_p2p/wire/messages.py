@@ -54,7 +54,7 @@ from greedw_p2p.plan.mode_records import ChosenMode, StepTime
 from greedw_p2p.ranks.records import LaunchId, RankContent
 from greedw_p2p.ranks.sums import LANES
 from greedw_p2p.record import Record
-from greedw_p2p.reduction.parts import Contribution, MetricSums
+from greedw_p2p.reduction.parts import Contribution, FaultText, MetricSums
 from greedw_p2p.view import RoundReport, View
 from greedw_p2p.whole_runs.records import WholeRunMessage
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
@@ -418,15 +418,17 @@ class Start(Record, frozen=True):
         return tuple(one for one in self.participants if one not in self.without_samples)
 
 
-class MemoryShortageNotice(Record, frozen=True):
-    """Notice from a proposer to all members that ``nodes`` lack the memory for a round's samples.
+class FailedSharesNotice(Record, frozen=True):
+    """Notice from a proposer to all members that ``nodes`` have failed on a round's samples.
 
-    Any later proposer gives those nodes no samples of this round.
+    Any later proposer gives those nodes no samples of this round. ``fault`` is the program's
+    exception, or empty if they lack the memory.
     """
 
     job: JobIdField
     round_number: Counter
     nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
+    fault: FaultText = ""
 
 
 class Accept(Record, frozen=True):
@@ -967,7 +969,7 @@ ControlMessage = (
     | Ack
     | Nack
     | AttemptFailureReport
-    | MemoryShortageNotice
+    | FailedSharesNotice
     | Commit
     | CatchUp
     | Entries

@@ -219,16 +219,12 @@ def test_each_step_is_reported_and_buckets_are_announced_after_last_step() -> No
     assert not zeros[np.isfinite(zeros)].any()
 
 
-def test_all_samples_count_as_skipped_if_no_step_succeeds() -> None:
+def test_non_finite_step_makes_the_round_unusable() -> None:
     job = open_local_sgd(spec_of(optimizer="sgd", learning_rate=1e5))
     job.apply(0, job.state.view(np.float32) * np.float32(-1e30))
     job.begin_share(2 * STEP, no_step, extends=False)
     metric_sums, delta = piece(job, 0, 0, 2 * STEP)
-    assert (metric_sums.samples, metric_sums.skipped, metric_sums.loss_sum) == (
-        2 * STEP,
-        2 * STEP,
-        0,
-    )
+    assert (metric_sums.samples, metric_sums.is_usable) == (2 * STEP, False)
     assert not delta.any()
 
 

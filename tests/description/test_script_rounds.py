@@ -74,9 +74,9 @@ def test_spec_with_extreme_sizes_needs_no_table_of_stops():
 
 
 @pytest.mark.parametrize(("round_steps", "steps"), [(1, "step 2"), (5, "a step from 6 to 10")])
-def test_scripts_job_fails_before_a_round_that_other_jobs_would_skip(round_steps, steps):
+def test_scripts_job_fails_before_a_round_at_which_other_jobs_pause(round_steps, steps):
     job = JobState.started(spec_of(ScriptSettings(10, 10), round_steps), NO_STATE).after_round(1.0)
-    after = job.after_skipped_round([Fault.of("OSError: truncated", "b")])
+    after = job.after_failed_round([Fault.of("OSError: truncated", "b")])
 
     assert (after.phase, after.next_round, after.consecutive_skips) == (JobPhase.FAILED, 1, 0)
     assert after.reason == f"{steps} has failed: OSError: truncated (on b)"

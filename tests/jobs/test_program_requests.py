@@ -11,7 +11,7 @@ from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.mode import LocalSgd, Reduction
 from greedw_p2p.description.mode_change import with_chosen_mode
 from greedw_p2p.description.program_settings import ProgramFindings
-from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX, JobPhase, JobState
+from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import OwnUpdates
 from greedw_p2p.errors import DaemonError, Exit
@@ -81,8 +81,7 @@ def test_resume_rejects_a_learning_rate() -> None:
 
 def test_paused_job_advises_optimizer_instead_of_the_lr_option() -> None:
     job = JobState.started(spec_of(request_of()), NO_STATE)
-    for _ in range(CONSECUTIVE_SKIPS_MAX):
-        job = job.after_skipped_round([Fault.of_round()])
+    job = job.after_failed_round([Fault.of_round()])
     assert job.phase is JobPhase.PAUSED
     assert "learning rate in optimizer()" in job.reason
     assert "--lr" not in job.reason

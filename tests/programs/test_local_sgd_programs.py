@@ -1,7 +1,6 @@
 """Local SGD with users' programs: micro-batches, running statistics and failing samples."""
 
 import itertools
-import math
 import sys
 
 import msgspec
@@ -15,7 +14,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.loading.registry import open_data
 from greedw_p2p.reduction.parts import MetricSums
 
-from .conftest import MakeProgram, unload_program
+from .conftest import MakeProgram
 from .rounds import Rounds
 from .tiny import TINY
 
@@ -57,7 +56,7 @@ def test_program_learns_with_several_micro_batches_per_local_step(
     assert rounds.losses[-1] < 0.5 * rounds.losses[0]
 
 
-def test_failing_sample_skips_only_its_local_step(
+def test_failing_local_step_fails_its_round(
     make_program: MakeProgram,
 ) -> None:
     source = TINY + "\nplain, calls, IS_ON = gradient, 0, False\n"
@@ -69,15 +68,10 @@ def gradient(model, batch):
         raise ValueError("a broken sample")
     return plain(model, batch)
 """
-    healthy = Rounds(spec_of(make_program(TINY), batch=10, optimizer="sgd"))
-    first, third = (run_local_steps(healthy, start, 10) for start in (0, 20))
-    unload_program()
     rounds = Rounds(spec_of(make_program(source + fault), batch=10, optimizer="sgd"))
     sys.modules["train_it"].IS_ON = True
-    metric_sums, delta = run_local_steps(rounds, 0, 30)
-    assert (metric_sums.samples, metric_sums.skipped) == (30, 10)
-    assert math.isfinite(metric_sums.loss_sum)
-    np.testing.assert_allclose(delta, first[1] + third[1], atol=1e-4)
+    metric_sums, _ = run_local_steps(rounds, 0, 30)
+    assert (metric_sums.samples, metric_sums.is_usable) == (30, False)
     assert "ValueError: a broken sample" in metric_sums.fault
 
 

@@ -1,7 +1,5 @@
 """The findings of a program's examination, and the notes that report them."""
 
-import math
-
 import msgspec
 import numpy as np
 import pytest
@@ -116,9 +114,7 @@ def test_model_dependent_second_value_is_never_used_as_weight_without_a_note(
     ],
     ids=["rejection sampling", "micro-batch without labels", "torch.func"],
 )  # fmt: skip
-def test_unusual_losses_train_without_a_skipped_round(
-    make_program: MakeProgram, lines: str
-) -> None:
+def test_unusual_losses_train_without_a_failed_round(make_program: MakeProgram, lines: str) -> None:
     rounds = Rounds(spec_of(make_program(f"{NET}    {lines}")))
     for _ in range(3):
         rounds.step()
@@ -263,7 +259,7 @@ def test_int8_quantizes_no_statistics(make_program: MakeProgram, is_local: bool)
     np.testing.assert_allclose(*found, rtol=1e-6)
 
 
-def test_non_finite_held_out_samples_are_reported_and_skipped(
+def test_held_out_sample_with_a_non_finite_loss_is_named(
     make_program: MakeProgram,
 ) -> None:
     corrupted = """
@@ -275,10 +271,8 @@ def data():
 """
     rounds = Rounds(spec_of(make_program(CNN + corrupted)))
     metric_sums = rounds.replica.evaluate(0, 8)
-    assert (metric_sums.samples, metric_sums.skipped) == (8, 1)
-    assert metric_sums.fault == "held-out sample 5 has a loss that is not finite"
-    parts = [rounds.replica.evaluate(*part) for part in ((0, 5), (6, 2))]
-    assert math.isclose(metric_sums.mean_loss, parts[0].plus(parts[1]).mean_loss, rel_tol=1e-6)
+    assert (metric_sums.samples, metric_sums.is_usable) == (8, False)
+    assert metric_sums.fault == "see held-out sample 5"
 
 
 def test_loss_that_uses_autograd_can_be_evaluated(make_program: MakeProgram) -> None:

@@ -178,7 +178,7 @@ def test_traceback_shows_only_the_users_lines(make_program: MakeProgram) -> None
     ]
 
 
-def test_failing_sample_is_reported_and_only_its_round_is_skipped(
+def test_failing_sample_is_reported_and_only_its_round_fails(
     make_program: MakeProgram,
 ) -> None:
     source = (
@@ -220,8 +220,16 @@ def test_program_that_fails_in_three_consecutive_rounds_raises(
         rounds.number = number
         rounds.sum()
     rounds.number = first + 2
-    with pytest.raises(ProgramError, match=f"round {first + 3}: samples .*ValueError: too late"):
+    with pytest.raises(ProgramError, match=f"round {first + 3}: samples .*too late") as error:
         rounds.sum()
+    assert error.value.cause.is_unsuitable  # so that the other machines need not be a quorum
+
+
+def test_error_in_loss_names_the_sample_that_causes_it(make_program: MakeProgram) -> None:
+    change = "if LATE and (rows == data()[0][30][0]).any(): raise ValueError('bad row')"
+    rounds = Rounds(spec_of(make_program(net(change)), batch=34, micro_batch_size=34))
+    enable_late_behavior(rounds).sum()
+    assert rounds.metric_sums.diagnosis.location == "sample 30"
 
 
 def test_late_error_in_loss_is_reported_with_its_samples(make_program: MakeProgram) -> None:
@@ -298,7 +306,7 @@ def test_micro_batch_that_exceeds_memory_is_rejected_before_the_first_round(
     assert "--micro-batch" in error.value.hint
 
 
-def test_round_that_runs_out_of_memory_later_is_skipped(make_program: MakeProgram) -> None:
+def test_round_that_runs_out_of_memory_later_reports_the_fault(make_program: MakeProgram) -> None:
     rounds = enable_late_behavior(Rounds(spec_of(make_program(net("if LATE: np.empty(2**50)")))))
     rounds.sum()
     assert "Unable to allocate" in rounds.metric_sums.fault

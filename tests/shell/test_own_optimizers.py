@@ -153,18 +153,20 @@ def data():
 
 
 @pytest.mark.parametrize(
-    ("members", "options"), [("a", ()), ("a", ("--together",)), ("ab", ("--max-share", 0.5))]
+    ("members", "options"),
+    [("a", ()), ("a", ("--together",)), ("ab", ("--max-share", 0.5, "--micro-batch", 16))],
 )
-def test_bad_label_on_a_device_skips_its_round_and_restarts_the_worker(
+def test_bad_label_on_a_device_pauses_the_job(
     form: Form, greedw: Run, tmp_path: Path, members: str, options: tuple[object, ...]
 ) -> None:
     path = tmp_path / "bad_label.py"
     path.write_text(ON_DEVICE + source_of(OPTIMIZERS["adadelta"]) + BAD_LABEL)
     cluster = form(*members, **dict.fromkeys(members, ENVIRONMENT))
-    epochs = 1 if options else 4  # more restarts than a crashing worker is allowed
-    options = *options, "--batch", 480, "--epochs", epochs, "--json"
+    options = *options, "--batch", 480, "--epochs", 1
     trained = greedw("train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=240)
-    assert trained.code == 0, trained
-    job = trained.json()["job"]
-    assert (job["round"], job["skipped_rounds"]) == (5 * epochs, epochs)
+    assert trained.code == 1, trained
+    assert "is paused after round" in trained.err
     assert "loss() in bad_label.py failed" in trained.err
+    here = "--state-dir", cluster.first.state_dir
+    exported = greedw("export", "-o", tmp_path / "weights.safetensors", *here, limit_s=60)
+    assert exported.code == 0, exported

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from greedw_p2p.description.progress import CONSECUTIVE_SKIPS_MAX
 from greedw_p2p.executor.job_executor import RESTARTS_MAX
 from greedw_p2p.testing.campaign import CampaignSpec
 from greedw_p2p.testing.cluster import SimCluster
@@ -42,8 +41,7 @@ def test_machine_on_which_samples_raise_leaves_the_job_in_the_third_round() -> N
     cluster.hosts[1].program.failure_mode = ProgramFailureMode.RAISES
     cluster.run_until(lambda: "worker failed" in events_of(cluster, 1), within_us=20 * SECOND_US)
     assert makes_progress(cluster)
-    # An evaluation may come before the third round, and ends the worker at its first fault.
-    assert 0 < events_of(cluster, 0).count("round passed over") < CONSECUTIVE_SKIPS_MAX
+    assert events_of(cluster, 0).count("member failed on samples") == 1
     assert cluster.are_members(0, 1, 2)
 
 
@@ -68,17 +66,17 @@ def test_others_continue_while_program_hangs_on_one_machine_until_worker_is_repl
     cluster.run_until(lambda: is_back() and computes(cluster, 2), within_us=60 * SECOND_US)
 
 
-def test_samples_that_raise_on_every_machine_fail_the_job_and_the_next_one_runs() -> None:
+def test_samples_that_raise_on_every_machine_pause_the_job_and_the_next_one_runs() -> None:
     cluster = training(unit_us=20_000)
     for host in cluster.hosts:
         host.program.bad_samples = range(64)
-    cluster.run_until(lambda: cluster.job_state(0) == "failed", within_us=20 * SECOND_US)
-    assert cluster.jobs(0)[-1].reason.count("a sample cannot be read (on host-") == 1
+    cluster.run_until(lambda: cluster.job_state(0) == "paused", within_us=20 * SECOND_US)
+    assert cluster.jobs(0)[-1].reason.count("bad sample (sample ") == 1
     for host in cluster.hosts:
         host.program.repair()
     cluster.submit(0, epochs=100_000)
     assert makes_progress(cluster)
-    assert [job.state for job in cluster.jobs(1)] == ["failed", "running"]
+    assert [job.state for job in cluster.jobs(1)] == ["paused", "running"]
 
 
 @pytest.mark.slow

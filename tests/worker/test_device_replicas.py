@@ -15,6 +15,8 @@ from greedw_daemon.worker.messages import (
     TrainSegment,
 )
 from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import Diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import EntryIndex
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from tests.support.worker.steps import LONG_US, train
@@ -22,6 +24,7 @@ from tests.support.worker.steps import LONG_US, train
 from .conftest import BALLOT, InProcessJob, buckets_of, only, share
 
 FAULT = "RuntimeError: device-side assert triggered"
+LOST = Diagnosis(Cause.DEVICE_LOST)
 
 
 @pytest.fixture
@@ -71,7 +74,7 @@ def test_round_that_loses_the_device_is_reported_as_a_fault(job: InProcessJob) -
     (metrics,) = (computed.metric_sums for computed in only(reports, Computed))
     assert (metrics.samples, metrics.fault, metrics.is_usable) == (12, FAULT, False)
     assert buckets_of(reports) == list(job.memory.layout.gradient.send_order)
-    assert job.runner.device_loss == DeviceLost(1, FAULT)
+    assert job.runner.device_loss == DeviceLost(1, FAULT, LOST)
 
 
 @pytest.mark.parametrize(("failing", "faults"), [(0, [FAULT]), (2, [])])
@@ -83,7 +86,7 @@ def test_solo_trainer_delivers_no_state_from_a_lost_device(
     while job.runner.device_loss is None:
         job.runner.step_background()
     assert [one.metric_sums.fault for one in only(job.send(), SegmentTrained)] == faults
-    assert (job.runner.device_loss, job.snapshots) == (DeviceLost(failing, FAULT), [])
+    assert (job.runner.device_loss, job.snapshots) == (DeviceLost(failing, FAULT, LOST), [])
 
 
 def test_later_worker_reports_the_fault_without_computing_the_round(spec: JobSpec) -> None:

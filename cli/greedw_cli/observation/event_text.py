@@ -70,6 +70,7 @@ _FORMATS: Final = {
     "member admitted": "{member} joined the cluster ({members} members)",
     "member cannot compute": "{peer} cannot compute: {reason}",
     "member lacks data": "{peer} lacks the data of job {job}; sending {size}",
+    "member failed on samples": "{member} has failed in round {round:,} of job {job}: {reason}",
     "member lacks memory": "{member} lacks the memory for a sample in round {round:,} of job {job}",
     "member removed": "{member} was removed from the cluster ({members} remaining): {reason}",
     "member replaced": "{member} rejoined as a new incarnation: {reason}",

@@ -53,8 +53,6 @@ def build_round_report(
         sample_us = share.work.typical_time(cpu_time_us - fixed_us) / units
         cost.record_apply(share.apply_us, sample_us)
         apply_us = cost.estimate_apply_us(sample_us)
-    if metrics.skipped and attempt.kind.trains:
-        metrics = metrics.with_default_fault()
     return RoundReport(
         node=context.me.node,
         units=units,

@@ -183,7 +183,7 @@ def _serve(runner: "JobRunner") -> None:
             runner.wait_for_request(POLL_S)
         else:
             return
-    runner.wait_for_skipped_round()
+    runner.wait_for_failed_round()
 
 
 def _exit_after(report: Callable[[], None]) -> NoReturn:
@@ -251,7 +251,7 @@ class JobRunner:
         poller.register(self._channel, select.POLLIN)
         poller.poll(1000 * timeout_s)
 
-    def wait_for_skipped_round(self) -> None:
+    def wait_for_failed_round(self) -> None:
         """After losing the device in a data-parallel round, wait for the next entry's request.
 
         An earlier exit would abort the attempt, and the retry would give the same sample to another

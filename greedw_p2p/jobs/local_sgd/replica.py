@@ -58,8 +58,6 @@ class LocalSgdReplica(ABC):
     rounding_signature = 0
     """A round ends with one subtraction on the host, which is bit-identical on all machines."""
 
-    _may_skip_steps = True
-
     def __init__(
         self,
         spec: JobSpec,
@@ -209,10 +207,7 @@ class LocalSgdReplica(ABC):
         return self._evaluate(start, count)
 
     def _take_step(self, round_number: int, positions: range, trajectory: Trajectory) -> MetricSums:
-        """Take one step, or skip it if its loss or its gradient is not finite.
-
-        If the program allows no skipping, the loss is NaN, which fails the job.
-        """
+        """Take one step. If its loss or its gradient is not finite, the whole round fails."""
         factor = trajectory.step_factor(round_number)
         job_step = trajectory.job_step(round_number)
         self._is_at_agreed = False
@@ -220,19 +215,9 @@ class LocalSgdReplica(ABC):
         metrics = self._step(LocalStep(step, positions, self._steps, factor, job_step))
         if math.isfinite(metrics.loss_sum):
             self._steps += 1
-            return metrics
-        if metrics.fault and self.is_device_lost():
+        elif metrics.fault and self.is_device_lost():
             self._device_fault = metrics
-        if not self._may_skip_steps:
-            return metrics
-        return MetricSums(
-            len(positions),
-            0.0,
-            0,
-            skipped=len(positions),
-            fault=metrics.fault,
-            diagnosis=metrics.diagnosis,
-        )
+        return metrics
 
     def _return_to_agreed(self) -> None:
         if not self._is_at_agreed:

@@ -13,8 +13,8 @@ Rules:
    agreed parameters, which is equally valid.
 2. Optimizer state is local: it is neither sent nor agreed on. A node that lost it restarts from
    zeros and counts its own steps.
-3. A non-finite step is skipped, because its NaN would stay in the optimizer state. The metrics
-   count its samples as skipped.
+3. A non-finite step is not applied, because its NaN would stay in the optimizer state. It makes the
+   round's result unusable.
 4. With Adam, steps are scaled by the square root of the number of nodes. Adam divides a gradient by
    its standard deviation, which is larger by that factor than for the global batch of a
    data-parallel round, so the mean delta would otherwise be too short by the same factor. The other

@@ -165,7 +165,10 @@ def _has_scheduled_evaluations(segment: Entry, spec: JobSpec, first: int) -> boo
 
 
 def _is_same_or_skipped_round(before: JobState, after: JobState) -> bool:
-    """Return whether the job is at the same round, or has advanced by one skipped round."""
+    """Return whether the job is at the same round, or has advanced by one skipped round.
+
+    Releases up to 0.8.0 skipped rounds, and an acceptor may have stored such an entry.
+    """
     advanced = after.next_round - before.next_round
     return advanced == 0 or (
         advanced == 1 and after.consecutive_skips == before.consecutive_skips + 1

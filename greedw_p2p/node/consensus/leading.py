@@ -24,9 +24,10 @@ Rules:
    (``Backpressure``). A coordinated restart then reaches its entry through empty entries.
 8. If a script may have read an uncommitted state, its solo trainer commits one more segment before
    it stops the job, unless that segment would have to wait.
-9. If members have lacked the memory for their samples, a higher ballot repeats the round with
-   substitutes (``participants.py``), also in single-node mode. Each repetition excludes another
-   member from the samples. If no substitute is left, the round fails as with any other error.
+9. If members have lacked the memory for their samples, or a program has raised an exception on
+   them, a higher ballot repeats the round with substitutes (``participants.py``), also in
+   single-node mode. Each repetition excludes another member from the samples. If no substitute is
+   left, the job ends before that round, as it does after any other unusable result.
 """
 
 import msgspec
@@ -60,13 +61,14 @@ from greedw_p2p.node.peers.reachability import LeaderReachability
 from greedw_p2p.node.peers.tie_breaker import TieBreaker
 from greedw_p2p.node.scheduling.submission import JobSubmission
 from greedw_p2p.plan.mode import trains_solo
+from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import (
     Accept,
     Ack,
     AttemptFailureReport,
     Commit,
+    FailedSharesNotice,
     Heartbeat,
-    MemoryShortageNotice,
     Nack,
     NodePair,
     Prepare,
@@ -278,8 +280,8 @@ class Leading:
         if len(leader_state.failure_reports) == 1:
             self._back_off(entry)
 
-    def on_memory_shortage(self, sender: MemberId, message: MemoryShortageNotice) -> None:
-        """Record the members that lack the memory for a round, and warn once about each."""
+    def on_failed_shares(self, sender: MemberId, message: FailedSharesNotice) -> None:
+        """Record the members that have failed on their samples, and warn once about each."""
         context, ledger = self._context, self._context.ledger
         job = None if ledger is None else ledger.running_job
         if ledger is None or job is None or sender not in ledger.config:
@@ -287,15 +289,16 @@ class Leading:
         if message.job != job.spec.id or message.round_number < job.next_round:
             return
         nodes = frozenset(message.nodes).intersection(ledger.config.nodes)
-        context.memory_shortages.record(message.job, message.round_number, nodes, context.now_us)
+        context.failed_shares.record(message.job, message.round_number, nodes, context.now_us)
         for name in map(context.name_of, sorted(nodes)):
-            if context.memory_shortages.add_warning(name):
+            if context.failed_shares.add_warning(name, message.fault):
                 context.out.log(
                     Severity.WARNING,
-                    "member lacks memory",
+                    "member failed on samples" if message.fault else "member lacks memory",
                     member=name,
                     job=message.job,
                     round=message.round_number + 1,
+                    **({"reason": message.fault} if message.fault else {}),
                 )
 
     def on_result(self, event: AttemptFinished) -> None:
@@ -394,7 +397,7 @@ class Leading:
     def _trains_solo(self, job: JobState) -> bool:
         """Return whether this node should train a solo segment next."""
         view, me = self._ledger().view, self._context.me.node
-        if me in self._context.memory_shortages.nodes_in(job):
+        if me in self._context.failed_shares.nodes_in(job):
             return False
         return not job.evaluation_due and trains_solo(view, me) and not needs_trial_round(job, view)
 
@@ -458,7 +461,7 @@ class Leading:
         elif job.evaluation_due:
             self._propose(entry, self._proposals.failure_entry(entry, event, job))
         else:
-            self._propose(entry, self._proposals.skipped_round_entry(entry, event, job))
+            self._propose(entry, self._proposals.failed_round_entry(entry, event, job))
 
     def _propose(self, entry: OpenEntry, value: Entry) -> None:
         ballot = entry.proposer.ballot
@@ -472,28 +475,24 @@ class Leading:
     # -- replacing a failed ballot --------------------------------------------------------------
 
     def _repeat_with_substitutes(self, entry: OpenEntry, event: AttemptFinished) -> bool:
-        """Start a higher ballot if only a lack of memory has spoiled a result (rule 9)."""
-        context, job, start = self._context, self._ledger().running_job, entry.leader_state.start
+        """Start a higher ballot if other members may compute the failed samples (rule 9)."""
+        context, job = self._context, self._ledger().running_job
         assert job is not None, "an attempt belongs to a running job"
-        assert start is not None, "a result belongs to an attempt"
-        # With local SGD, a program's result is usable but lacks the steps that have failed.
-        if event.outcome.is_usable and not (
-            start.kind is EntryKind.ROUND and event.outcome.skipped
-        ):
+        if event.outcome.is_usable or job.evaluation_due:
             return False
-        nodes = frozenset(
-            report.node
-            for report in event.reports
-            if report.units and report.diagnosis.cause is Cause.OUT_OF_MEMORY
-        )
+        failed = [one for one in event.reports if one.units and _may_succeed_elsewhere(one, job)]
+        nodes = frozenset(report.node for report in failed)
         if not nodes or not all(one.is_finite or one.node in nodes for one in event.reports):
             return False
-        context.memory_shortages.record(job.spec.id, job.next_round, nodes, context.now_us)
+        context.failed_shares.record(job.spec.id, job.next_round, nodes, context.now_us)
         selected = self._participant_selection.select(entry)
-        if not selected.avoids_shortage and not selected.fault:
+        if not selected.needs_substitutes and not selected.fault:
             return False
-        notice = MemoryShortageNotice(job.spec.id, job.next_round, tuple(sorted(nodes)))
-        context.out.send_all(self._ledger().config.ids, notice)
+        faults = {report.node: _exception_in(report) for report in failed}
+        for fault in sorted(set(faults.values())):
+            alike = tuple(sorted(node for node in nodes if faults[node] == fault))
+            notice = FailedSharesNotice(job.spec.id, job.next_round, alike, fault)
+            context.out.send_all(self._ledger().config.ids, notice)
         entry.leader_state.attempts -= 1  # the trees have worked, so no star is needed
         self._start_higher(entry, after_failure=False)
         return True
@@ -504,7 +503,7 @@ class Leading:
             return
         # The wait for a substitute starts with an empty entry, which clears this one's failures.
         is_possible = (
-            self._can_run(entry) or self._participant_selection.select(entry).avoids_shortage
+            self._can_run(entry) or self._participant_selection.select(entry).needs_substitutes
         )
         if is_possible or self._proposals.pending_change() is not None:
             self._start_higher(entry, after_failure=after_failure)
@@ -544,3 +543,21 @@ class Leading:
     def _ledger(self) -> Ledger:
         assert self._context.ledger is not None, "a leader has a ledger"
         return self._context.ledger
+
+
+def _may_succeed_elsewhere(report: RoundReport, job: JobState) -> bool:
+    """Return whether a report has a fault that may be one of its machine.
+
+    A script computes a step that has raised an exception itself. Samples that have made one device
+    unusable must not reach the others, which hold the remaining copies of the state.
+    """
+    cause = report.diagnosis.cause
+    if cause is Cause.OUT_OF_MEMORY:
+        return True
+    is_exception = bool(report.fault) and cause not in {Cause.NOT_FINITE, Cause.DEVICE_LOST}
+    return is_exception and job.spec.script is None
+
+
+def _exception_in(report: RoundReport) -> str:
+    """Return the first line of a report's fault; empty for a lack of memory."""
+    return "" if report.diagnosis.cause is Cause.OUT_OF_MEMORY else report.fault.partition("\n")[0]

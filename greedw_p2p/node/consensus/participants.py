@@ -15,10 +15,10 @@ Rules:
    they keep their samples and partial sums. Otherwise all samples are reassigned.
 5. Standby members (``plan.standby``) do not take part as long as the active set is a quorum and
    includes the leader. No other member is dropped for being slow.
-6. A member that has lacked the memory for the round takes part without samples, because the quorum
-   may need it. Rules 4 and 5 yield if they leave no *substitute*, an unpaused member that has not
-   lacked the memory. The round waits for a substitute that must first fetch the state, for at most
-   the limit of a hold. Without any substitute, the samples are divided as usual.
+6. A member that has failed on its samples takes part without any, because the quorum may need it.
+   Rules 4 and 5 yield if they leave no *substitute*, an unpaused member that has not failed in this
+   round. The round waits for a substitute that must first fetch the state, for at most the limit of
+   a hold. Without any substitute, the samples are divided as usual.
 """
 
 from collections.abc import Callable, Container
@@ -64,8 +64,8 @@ class SelectedParticipants:
     avoid: tuple[NodePair, ...] = ()
     fault: str = ""
     without_samples: Participants = ()
-    avoids_shortage: bool = False
-    """Whether members lack memory, and substitutes either take part or are awaited (rule 6)."""
+    needs_substitutes: bool = False
+    """Whether members have failed, and substitutes either take part or are awaited (rule 6)."""
 
 
 class ParticipantSelection:
@@ -196,20 +196,20 @@ class ParticipantSelection:
             blocked = self._blocked_edges(entry, eligible)
             connected = self._connected_members(eligible, blocked)
         if reason := self._substitute_wait_reason(connected):
-            return SelectedParticipants(fault=reason, avoids_shortage=True)
+            return SelectedParticipants(fault=reason, needs_substitutes=True)
         present = tuple(member for member in connected if member in substitutes)
         return SelectedParticipants(
             connected,
             _earlier_participants(entry, present or connected),
             self._pairs_to_avoid(blocked, connected),
             without_samples=tuple(m for m in connected if present and m not in substitutes),
-            avoids_shortage=bool(present),
+            needs_substitutes=bool(present),
         )
 
     def _substitutes(self) -> frozenset[MemberId]:
-        """Return the members that may have the memory which others lack; none if none lacks it."""
+        """Return the members that may compute the samples on which others have failed, if any."""
         context, ledger = self._context, self._ledger()
-        lacking = context.memory_shortages.nodes_in(ledger.running_job)
+        lacking = context.failed_shares.nodes_in(ledger.running_job)
         if not lacking:
             return frozenset()
         unable = lacking | {speed.node for speed in ledger.view.speeds if not speed.allowed_percent}
@@ -226,10 +226,10 @@ class ParticipantSelection:
         substitutes = self._substitutes()
         if job is None or not substitutes or not substitutes.isdisjoint(available):
             return ""
-        if context.now_us >= context.memory_shortages.newest_us + hold_limit_us(job.spec):
+        if context.now_us >= context.failed_shares.newest_us + hold_limit_us(job.spec):
             return ""
         names = ", ".join(sorted(context.name_of(member.node) for member in substitutes))
-        return f"waiting for {names}, because the other machines lack the memory for a sample"
+        return f"waiting for {names}, because the other machines have failed on a sample"
 
     def has_attempt_failed(self, entry: OpenEntry) -> bool:
         """Return whether the current attempt has lost a participant or a tree edge.

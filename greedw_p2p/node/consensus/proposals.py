@@ -148,18 +148,17 @@ class Proposals:
         delta = self._delta(config, reports)
         return self._entry(entry, EntryKind.CONFIG, config, job, delta, queue_change=change.queue)
 
-    def skipped_round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
-        """Return an entry that skips a round: applying its result would corrupt the state."""
+    def failed_round_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
+        """Return an entry that ends a job before a round whose result is unusable."""
         faults = self._faults(event, [report for report in event.reports if not report.is_finite])
-        after = job.after_skipped_round(faults, self._submission.lost_workers.faults())
+        after = job.after_failed_round(faults, self._submission.lost_workers.faults())
         return self.config_entry(entry, Change(job=after))
 
     def failure_entry(self, entry: OpenEntry, event: AttemptFinished, job: JobState) -> Entry:
         """Return an entry that fails a job whose held-out loss is not finite."""
-        outcome = event.outcome
         cause = ". Try a smaller learning rate."
-        if 0 < outcome.skipped < outcome.samples:
-            cause = f": {outcome.fault}"
+        if event.outcome.fault:
+            cause = f": {event.outcome.fault}. Check the samples, or try a smaller learning rate."
         reason = f"after round {job.next_round} the loss on the held-out samples is not finite"
         return self.config_entry(entry, Change(job=job.ended(JobPhase.FAILED, reason + cause)))
 
@@ -180,18 +179,12 @@ class Proposals:
         )
         assert attempt is not None, "a round is proposed by the root of its attempt"
         self._context.links.merge(event.links)
-        faulty = [report for report in event.reports if report.fault]
         if attempt.kind.trains:
-            after = job
-            if outcome.skipped:
-                after = job.with_skipped_steps(outcome.skipped, self._faults(event, faulty))
             loss = outcome.mean_loss if event.last_loss is None else event.last_loss
-            after = after.after_round(loss, event.rounds, evaluations)
+            after = job.after_round(loss, event.rounds, evaluations)
         else:
-            faults = [outcome.fault, *(report.fault for report in faulty)]
-            after = job.with_skipped_held_out(outcome.skipped, faults)
             accuracy = outcome.correct / outcome.samples
-            after = after.after_evaluation(accuracy, outcome.mean_loss, outcome.named)
+            after = job.after_evaluation(accuracy, outcome.mean_loss, outcome.named)
         reports = tuple(sorted(map(_without_fault, event.reports)))
         if attempt.kind is EntryKind.EVALUATION or is_benchmark(job.spec.kind):
             reports = tuple(_without_units(report) for report in reports)
@@ -430,7 +423,7 @@ class Proposals:
 
 
 def _with_finite_metrics(sums: MetricSums) -> MetricSums:
-    """Give weight 0 to a program's metrics whose sums overflowed, which voters would reject."""
+    """Give weight 0 to a program's metrics that are not finite, which voters would reject."""
     if not sums.named:
         return sums
     named = tuple(pair if all(map(math.isfinite, pair)) else (0.0, 0.0) for pair in sums.named)

@@ -6,7 +6,7 @@ because it indicates a leader takeover or a repeated attempt.
 """
 
 from greedw_p2p.config import Config, Member
-from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import Ballot, EntryIndex, NodeId, short
 from greedw_p2p.log.entry import Entry
@@ -51,8 +51,6 @@ class ChangeReporter:
         self._current_shares: tuple[tuple[NodeId, int], ...] = ()
         self._shares_cache_key: object = None
         self._shares_reported_us = 0
-        job = None if ledger is None else ledger.job
-        self._skipped_rounds = 0 if job is None else job.consecutive_skips
         self._last_prepare = self._last_start = _NO_BALLOT
 
     def committed(self, entry: Entry) -> None:
@@ -71,16 +69,6 @@ class ChangeReporter:
             self._report_mode(self._view, view, entry)
         self._report_shares(view, ledger.running_job, entry)
         self._report_implausible(entry)
-        job = entry.job
-        skipped_rounds = 0 if job is None else job.consecutive_skips
-        # A skipped round that pauses the job is reported with the job's end instead.
-        if (
-            job is not None
-            and job.phase is not JobPhase.PAUSED
-            and skipped_rounds > self._skipped_rounds
-        ):
-            self._report_skipped_round(job, entry)
-        self._skipped_rounds = skipped_rounds
         self._config, self._leader, self._view = entry.config, entry.leader, view
         self._lineage = self._context.lineage
 
@@ -121,16 +109,6 @@ class ChangeReporter:
             ballot=message.ballot.number,
             by=context.name_of(message.ballot.owner),
             who=f"without {without}" if without else "with every member",
-        )
-
-    def _report_skipped_round(self, job: JobState, entry: Entry) -> None:
-        self._context.out.log(
-            Severity.WARNING,
-            "round passed over",
-            job=job.spec.id,
-            round=job.next_round,
-            entry=entry.index,
-            reason=job.reason,
         )
 
     # -- members and leader -----------------------------------------------------------------------

@@ -252,7 +252,7 @@ def _jobs(context: Context, submission: JobSubmission, pause: str) -> tuple[JobS
     jobs: list[JobStatus] = []
     for state in states:
         job = _job(context, state, pause, submission, newest=state is ledger.job)
-        shortages = context.memory_shortages.warnings_of(job.id)
+        shortages = context.failed_shares.warnings_of(job.id)
         warnings = *submission.warnings_of(job.id), *shortages, *job.warnings
         jobs.append(msgspec.structs.replace(job, warnings=warnings))
     starting: list[JobStatus] = []

@@ -50,7 +50,7 @@ class DeviceRelease:
         job = None if ledger is None else ledger.running_job
         if ledger is None or job is None or not context.is_member:
             return None
-        if job.spec.id == context.lost_job or context.memory_shortages.nodes_in(job):
+        if job.spec.id == context.lost_job or context.failed_shares.nodes_in(job):
             return None
         members = ledger.config.ids
         busy = self._installations.busy_members(job.spec.id)

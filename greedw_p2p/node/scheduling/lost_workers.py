@@ -113,12 +113,12 @@ class LostWorkers:
         excluded = (
             reason for m, reason in self.all().items() if self._context.job_excludes(m.node)
         )
-        faults = job.with_earlier_machines(self.faults())
+        faults = self.faults()
         diagnosis = primary_diagnosis(fault.diagnosis for fault in faults)
         lines = [*map(str, faults or (_MEMBERS_LEFT,)), *excluded]
         if diagnosis.cause is Cause.NOT_ADMITTED:
             lines.append(ADMISSION_HINT)
-        return job.ended(JobPhase.FAILED, "\n".join(lines), diagnosis, faults)
+        return job.ended(JobPhase.FAILED, "\n".join(lines), diagnosis)
 
     def committed(self, job: JobState, *, is_start: bool) -> None:
         """Record that a job starts without this node, or discard the failures of an ended job."""

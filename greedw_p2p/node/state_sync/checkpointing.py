@@ -10,8 +10,8 @@ Rules:
 3. If a checkpoint is scheduled while the state is still being computed, it is written as soon as
    the state is ready.
 4. Benchmark jobs write no checkpoints, because writing would disturb the measurement.
-5. Nothing is written while a job's newest rounds are being skipped, or when skipped rounds pause
-   the job. If the state causes the non-finite gradients, it must not replace a good checkpoint.
+5. Nothing is written when non-finite gradients pause a job. If the state causes them, it must not
+   replace a good checkpoint.
 6. A failing disk does not delay the job. The node logs the first failure, and the first successful
    write after it. The final state of an ended job may still be written once the disk works again.
 7. For a large state, periodic checkpoints and those after epochs keep a minimum interval that grows
@@ -27,6 +27,7 @@ Rules:
 
 from greedw_p2p.description.kinds import PROGRAM, is_benchmark
 from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import NO_STATE, EntryIndex, StateDigest
 from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.log.entry import Entry, EntryKind
@@ -211,7 +212,8 @@ def _is_large_and_untrained(job: JobState) -> bool:
 
 def _may_be_corrupt(job: JobState) -> bool:
     """Return whether the state of an unfinished job may be causing non-finite gradients."""
-    return job.consecutive_skips > 0 and job.phase in {JobPhase.RUNNING, JobPhase.PAUSED}
+    is_suspect = job.consecutive_skips > 0 or job.diagnosis.cause is Cause.NOT_FINITE
+    return is_suspect and job.phase in {JobPhase.RUNNING, JobPhase.PAUSED}
 
 
 def _has_evaluation(entry: Entry) -> bool:

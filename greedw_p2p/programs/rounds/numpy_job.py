@@ -74,7 +74,7 @@ class NumpyProgramJob:
     ) -> MetricSums:
         """Write the sum of the gradients over ``count`` samples from position ``start`` on.
 
-        If a sample cannot be computed, the loss is NaN, and the round is skipped.
+        If a sample cannot be computed, the loss is NaN, and the round fails.
         """
         views = self.flat.views(gradient)
         gradient[...] = 0

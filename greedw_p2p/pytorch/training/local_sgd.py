@@ -35,7 +35,7 @@ class LocalSgdTorchReplica(LocalSgdReplica):
         arrays = [StateArray(PARAMETERS, (flat.elements,), 0)]
         super().__init__(spec, BucketLayout(flat.buckets), arrays, flat.non_gradient_indices)
         self.trainer: Final = trainer
-        self._state, self._may_skip_steps = trainer.state, trainer.program.may_skip_steps
+        self._state = trainer.state
 
     def warm(self) -> None:
         """Probe the optimizer, and try short micro-batches and held-out samples."""

@@ -25,12 +25,11 @@ def training(members, **options):
 
 
 def train(cluster, rounds, within_s=60):
-    """Train without skipping a round, and return the hosts that have computed the last one."""
+    """Train some rounds, and return the hosts that have computed the last one."""
     end = ledger_of(cluster).job.next_round + rounds
     cluster.run_until(
         lambda: ledger_of(cluster).job.next_round >= end, within_us=within_s * SECOND_US
     )
-    assert ledger_of(cluster).job.skipped_rounds == 0
     nodes = {part.member.node for part in ledger_of(cluster).entry.contributions if part.units}
     return {number for number, host in enumerate(cluster.hosts) if host.node_id in nodes}
 
@@ -126,5 +125,5 @@ def test_wait_for_a_member_without_a_worker_is_explained_and_ends():
 
     cluster.run_for(30 * SECOND_US)
     assert "waiting for host-2, because" in repr(cluster.status(0))
-    assert ledger_of(cluster).job.skipped_rounds == 0
-    cluster.run_until(lambda: ledger_of(cluster).job.skipped_rounds, within_us=40 * SECOND_US)
+    assert cluster.job_state(0) == "waiting"
+    cluster.run_until(lambda: cluster.job_state(0) == "paused", within_us=40 * SECOND_US)

@@ -2,21 +2,24 @@
 
 One cause of such a *device loss* is a GPU kernel's assertion, as for a label out of range. Rules:
 
-1. The round's remaining pieces report the fault without computing, so that the round is skipped.
-   The worker exits at the next entry, and the daemon starts another one.
+1. The round's remaining pieces report the fault without computing, so that the job ends before
+   that round. The worker exits at the next entry.
 2. The state is lost with the device, so the job may go back to an earlier round. Every later worker
    therefore reports the same fault for that round without computing it, and a rollback cannot loop.
-3. A device loss outside a training round cannot be skipped. It counts as a crash, and the limit on
-   worker restarts prevents an endless loop.
+3. A device loss outside a training round counts as a crash, and the limit on worker restarts
+   prevents an endless loop.
 """
 
 import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from greedw_daemon.worker.duty_cycle import ShareAbortedError
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_p2p.diagnosis import Diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.jobs.job import Gradient
 from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
@@ -90,6 +93,9 @@ class DeviceGuard:
             if not self._has_lost_device(metrics):
                 return metrics
         metrics = metrics.with_default_fault().as_failure(samples).with_truncated_fault()
+        if metrics.diagnosis.cause is Cause.UNSPECIFIED:
+            diagnosis = replace(metrics.diagnosis, cause=Cause.DEVICE_LOST)
+            metrics = replace(metrics, diagnosis=diagnosis)
         self.loss = DeviceLost(round_number, metrics.fault, metrics.diagnosis)
         self._faults[round_number] = self.loss
         return metrics

@@ -59,7 +59,7 @@ def _time_units(opened: OpenedJob, round_number: int, units: int) -> ShareTimed:
     quota_us = int((cpu_ns() - cpu_before_ns) / cpu_quota()) // 1_000
     if opened.guard.loss is None:
         replica.begin_share(0, lambda: None, extends=False)
-    if metrics.skipped or not metrics.is_usable:
+    if not metrics.is_usable:
         return ShareTimed()
     work = opened.meter.work
     return ShareTimed(samples.units, compute_us, run_queue_us, work=work, quota_us=quota_us)
