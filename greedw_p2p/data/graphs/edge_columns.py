@@ -4,6 +4,8 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
 from typing import Final
 
 from greedw_p2p.data.graphs.edge_rows import (
@@ -13,6 +15,7 @@ from greedw_p2p.data.graphs.edge_rows import (
     EdgeTable,
     NumberSyntax,
     Row,
+    has_tab_cells,
     is_id,
     is_numeric,
     parse_number,
@@ -63,6 +66,7 @@ _ROW_NUMBER_HEADERS: Final = frozenset({"", "unnamed0", "index"})
 _DICTIONARY: Final = re.compile(r"[\s,;|]+\{.*\}\s*$")
 _WEIGHT_ENTRY: Final = re.compile(r"""(['"]weight['"]\s*:)\s*[0-9]""")
 _TRAILING_COMMENT: Final = re.compile(r"\s+(?:#|//).*$")
+_SPACED_NUMBER: Final = re.compile(r"\d{1,3}(?: \d{3})+(?:[.,]\d+)?")
 
 _SHOWN_CHARS: Final = 40
 _HEADER_SEARCH_ROWS: Final = 10
@@ -160,8 +164,8 @@ def _detect_numeric_ids(
         for number_format in NUMBER_FORMATS:
             id_fraction = body.numeric_id_fraction(number_format)
             weights = _weight_column(body, number_format)
-            # If two number formats parse the ids, prefer the one that also parses the weights.
-            score = id_fraction + (0.1 * id_fraction if weights[1] else 0.0)
+            # If two number formats parse the ids, prefer the one that parses more weights.
+            score = id_fraction * (1 + 0.1 * _parsed_fraction(body, weights[0], number_format))
             if id_fraction > 0.5 and score > best_score + 1e-9:
                 best_score, best_candidate = score, (body, number_format, id_fraction, weights)
             if score >= 1 and (weights[1] or body.table.widths == {2}):
@@ -182,13 +186,7 @@ def _detect_numeric_ids(
     notes = body.notes
     if number_format.thousands_separator:
         for index in (body.source, weight):
-            grouped = (
-                field
-                for field in body.table.column(index)
-                if number_format.thousands_separator in field
-            )
-            if one := next(grouped, ""):
-                notes += (f"{one} is read as {parse_number(one, number_format)}",)
+            notes += _number_note(body, index, number_format, number_format.thousands_separator)
     elif thousands := [one for one in body.table.column(body.source) if one.endswith(".000")]:
         notes += (f"{thousands[0]} is read as {thousands[0][:-4]}",)
     return EdgeColumns(
@@ -237,15 +235,15 @@ def _detect_named_nodes(
                     "names"
                 ),
             )
-        weight, has_weights = _weight_column(body, NUMBER_FORMATS[0])
-        number_format = NUMBER_FORMATS[0]
-        if not has_weights and _weight_column(body, NUMBER_FORMATS[-1])[1]:
-            number_format, has_weights = NUMBER_FORMATS[-1], True
+        number_format = _weight_format(body)
+        weight, has_weights = _weight_column(body, number_format)
         notes = (*body.notes, "nodes have names")
         if not body.names:
             # Report the first edge, so that the user notices if it is an unrecognized header.
             first = " to ".join(repr(column[0][:_SHOWN_CHARS]) for column in endpoints)
             notes = (*body.notes, f"nodes have names; the first edge is from {first}")
+        if has_weights:
+            notes += _number_note(body, weight, number_format, ",")
         return EdgeColumns(
             table,
             body.source,
@@ -267,6 +265,8 @@ def _separators(rows: Sequence[str]) -> Sequence[str]:
     """
     spaced = re.compile(r"\s*\d{1,3}(?: \d{3})+\s*\t\s*\d{1,3}(?: \d{3})+\s*(?:\t.*)?")
     is_spaced = 2 * sum(bool(spaced.fullmatch(row)) for row in rows) >= len(rows)
+    cells = (cell.strip() for row in rows for cell in row.split("\t"))
+    is_spaced |= has_tab_cells(rows) and any(map(_SPACED_NUMBER.fullmatch, cells))
     return SEPARATORS[1:] if is_spaced else SEPARATORS
 
 
@@ -279,7 +279,7 @@ def _strip_header(table: EdgeTable, comments: Sequence[str]) -> _TableBody:
     header_rows, names = _find_header(rows)
     body = EdgeTable(table.separator, table.quote, rows[header_rows:])
     width = max(map(len, body.rows), default=0)
-    if names and len(names) == width - 1:
+    if names and true_fraction(len(row) == len(names) + 1 for row in body.rows) > 0.5:
         names = ["", *names]  # R writes no header for the column of row names
     if not names:
         names = _header_from_comments(comments, width, table)
@@ -407,6 +407,32 @@ def _weight_column(body: _TableBody, number_format: NumberSyntax) -> tuple[int, 
     are_timestamps = not named and min(numbers, default=0) >= _TIMESTAMP_MIN
     has_weights = len(numbers) == len(values) and not are_timestamps and (bool(named) or not names)
     return index, has_weights
+
+
+def _weight_format(body: _TableBody) -> NumberSyntax:
+    """Return the format that parses most weights, so that an error names the odd one's line.
+
+    Spreadsheets separate cells by semicolons where 1,200 has a decimal comma.
+    """
+    plain, *others = NUMBER_FORMATS
+    if body.table.separator == ";":
+        others.insert(0, NumberSyntax(","))
+    index, _ = _weight_column(body, plain)
+    return max((plain, *others), key=partial(_parsed_fraction, body, index))
+
+
+def _parsed_fraction(body: _TableBody, index: int, number_format: NumberSyntax) -> float:
+    fields = body.table.column(index)
+    return true_fraction(parse_number(one.lstrip("-"), number_format) is not None for one in fields)
+
+
+def _number_note(
+    body: _TableBody, index: int, number_format: NumberSyntax, sign: str
+) -> tuple[str, ...]:
+    """Return a note with the value of a column's first number that contains ``sign``, if any."""
+    values = ((one, parse_number(one, number_format)) for one in body.table.column(index))
+    notes = (f"{one} is read as {value}" for one, value in values if value and sign in one)
+    return tuple(islice(notes, 1))
 
 
 def _with_direction(name: str, columns: EdgeColumns) -> EdgeColumns:

@@ -14,6 +14,7 @@ from typing import Final
 from greedw_p2p.data.graphs import edge_columns, unsupported_formats
 from greedw_p2p.data.graphs.edge_columns import EdgeColumns
 from greedw_p2p.data.graphs.edge_lines import LineLayout
+from greedw_p2p.data.graphs.edge_rows import has_tab_cells, true_fraction
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import pieces_of
 from greedw_p2p.errors import DataSetError
@@ -235,6 +236,8 @@ def _with_columns(
         table.quote,
         number_format.decimal_separator,
         number_format.thousands_separator,
+        has_tab_cells=has_tab_cells(head.rows),
+        ends_with_weight=true_fraction(len(row) == columns.weight + 1 for row in table.rows) > 0.5,
     )
     return replace(
         edge_format,

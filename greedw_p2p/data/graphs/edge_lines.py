@@ -1,7 +1,8 @@
 """Parse the lines of an edge list in a known layout, with one regular expression per layout.
 
 Blank lines, lines without any content in their fields, and lines that begin with ``#``, ``%`` or
-``//`` are skipped. Extra columns are ignored.
+``//`` are skipped. Extra columns are ignored. A number must fill its cell, so ``1 200`` and ``3 kg``
+are never read as their first part.
 """
 
 import re
@@ -41,7 +42,8 @@ class LineLayout(NamedTuple):
     """The column indices and special characters of a line. An unused character is empty.
 
     Without a ``separator``, any run of spaces and tabs separates fields. ``quote`` may enclose a
-    field, and is escaped by doubling.
+    field, and is escaped by doubling. ``has_tab_cells`` marks a file without a ``separator`` whose
+    cells usually end at tabs, and ``ends_with_weight`` one that usually has no later column.
     """
 
     source: int = 0
@@ -51,6 +53,13 @@ class LineLayout(NamedTuple):
     quote: str = ""
     decimal_separator: str = "."
     thousands_separator: str = ""
+    has_tab_cells: bool = False
+    ends_with_weight: bool = False
+
+    @property
+    def cell_separator(self) -> str:
+        """The character that ends a cell, in which a space is no separator; empty if none."""
+        return self.separator or "\t" * self.has_tab_cells
 
 
 _DICTIONARY_LAYOUT: Final = LineLayout(separator=",", quote="}")
@@ -151,13 +160,28 @@ def _edge_pattern(layout: LineLayout, weight_key: bytes, *, has_names: bool, wei
     elif weighted and layout.weight in fields:
         suffix = "(?P<weight>(?!))"  # a column of nodes holds no weights
     elif weighted:
-        fields[layout.weight] = _number_pattern("weight", layout)
+        fields[layout.weight] = _number_pattern("weight", layout) + _cell_end(layout)
+        if layout.ends_with_weight and layout.separator == ",":
+            fields[layout.weight] += r"(?!,\d)"  # 1,200 or 0,5 without the quotes that it needs
     gap, ignored = _blanks(layout), rf"[^\n{re.escape(layout.separator or _BLANKS)}]*+"
     if layout.separator:
         gap += f"(?>{re.escape(layout.separator)}{gap}|)"
     if layout.quote:
         ignored = f"(?>{layout.quote}{_quoted_text(layout)}{layout.quote}?|{ignored})"
-    return gap.join(fields.get(column, ignored) for column in range(max(fields) + 1)) + suffix
+    edge = gap.join(fields.get(column, ignored) for column in range(max(fields) + 1)) + suffix
+    if separator := re.escape(layout.cell_separator):
+        return rf"(?>(?=[^\n{separator}]*+{separator})(?P<has_cells>)|){edge}"
+    return edge
+
+
+def _cell_end(layout: LineLayout) -> str:
+    """Return a lookahead that refuses more text in a number's cell, if the line has cells.
+
+    A comment, a dictionary or a long number, such as a timestamp, may follow.
+    """
+    if not layout.cell_separator:
+        return ""
+    return rf"(?(has_cells)(?! ++(?![\n#{{{_field_ends(layout)}]|//|\d{{4}}|\Z)))"
 
 
 def _name_pattern(group: str, layout: LineLayout) -> str:
@@ -173,15 +197,24 @@ def _name_pattern(group: str, layout: LineLayout) -> str:
 def _id_pattern(group: str, layout: LineLayout) -> str:
     # Outside quotes, an id ends at the field separator: 1,0 is an edge, not the number 1.0.
     is_ambiguous = layout.decimal_separator == layout.separator
-    return _number_pattern(group, layout, has_plain_fraction=not is_ambiguous)
+    closing, quote = "", re.escape(layout.quote)
+    if getattr(layout, group) == 0:  # spreadsheets may quote a whole line: "1,2"
+        closing = rf"(?=[^\n{quote}]*+{quote}[{_field_ends(layout)}]*+(?![^\n]))."
+    number = _number_pattern(group, layout, closing, has_plain_fraction=not is_ambiguous)
+    return number + _cell_end(layout)
 
 
-def _number_pattern(group: str, layout: LineLayout, *, has_plain_fraction: bool = True) -> str:
-    """Return the pattern of a number such as 3, 0.25, 1.5e+01 or 1,000, with exponents to 99."""
+def _number_pattern(
+    group: str, layout: LineLayout, closing: str = "", *, has_plain_fraction: bool = True
+) -> str:
+    """Return the pattern of a number such as 3, 0.25, 1.5e+01 or 1,000, with exponents to 99.
+
+    A quoted number ends at its second quote, or else at ``closing``.
+    """
 
     def number(thousands: str, point: str) -> str:
         # In 0,123 the comma cannot be a thousands separator.
-        grouped = rf"0*+(?>[1-9]\d*+(?:{re.escape(thousands)}\d{{3}}(?!\d))*|)"
+        grouped = rf"(?>0*+[1-9]\d{{0,2}}(?:{re.escape(thousands)}\d{{3}}(?!\d))++|\d*+)"
         whole = grouped if thousands else r"\d*+"
         digits = rf"(?=[{point}]?\d){whole}(?>[{point}]\d*|)" if point else rf"(?=\d){whole}"
         return rf"{digits}(?>[eE][+-]?0*\d\d?|)(?![^\n{_field_ends(layout)}])"
@@ -190,8 +223,11 @@ def _number_pattern(group: str, layout: LineLayout, *, has_plain_fraction: bool 
     plain = number(
         "" if thousands == layout.separator else thousands, point if has_plain_fraction else ""
     )
-    # Any delimiter closes a quoted number, because spreadsheets may quote a whole line: "1,2".
-    return _field_pattern(group, layout, plain, number(thousands, point), ".?+")
+    quote = re.escape(layout.quote)
+    if quote:
+        plain += rf"(?!{quote}\d)"
+    closing = f"(?: *+{quote}|{closing})" if closing else f" *+{quote}"
+    return _field_pattern(group, layout, plain, number(thousands, point), closing)
 
 
 def _field_pattern(group: str, layout: LineLayout, plain: str, quoted: str, closing: str) -> str:

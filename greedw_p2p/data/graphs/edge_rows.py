@@ -69,6 +69,12 @@ def split_table(lines: Sequence[str], separator: str) -> EdgeTable:
     return EdgeTable(separator, quote, rows)
 
 
+def has_tab_cells(lines: Sequence[str]) -> bool:
+    """Return whether tabs end the first two fields of most lines."""
+    pairs = ((line.split("\t")[:2], line.split()[:2]) for line in lines)
+    return true_fraction(list(map(str.strip, cells)) == fields for cells, fields in pairs) > 0.5
+
+
 def _fields(line: str, separator: str, quote: str) -> Row:
     if not separator:
         if quote not in line:
