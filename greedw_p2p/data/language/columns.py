@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Final
 from unicodedata import normalize
 
+from greedw_p2p.data.language.conll import is_conll
 from greedw_p2p.data.lines import malformed
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes
@@ -101,7 +102,7 @@ def columns_of(table: Table, notes: Notes) -> TextColumns:
     rows = list(islice(table.rows(), _SAMPLE_ROWS))
     if not rows:
         raise DataSetError(f"{path_text(table.file)} holds no text", hint=HINT)
-    _reject_unsupported_formats(table, rows[0])
+    _reject_unsupported_formats(table, rows)
     header_columns = _columns_from_header(rows, notes)
     if header_columns is not None and header_columns.label is not None:
         return header_columns
@@ -122,7 +123,7 @@ def inference_columns_of(table: Table, classes: Collection[str], notes: Notes) -
     rows = list(islice(table.rows(), _SAMPLE_ROWS))
     if not rows:
         raise DataSetError(f"{path_text(table.file)} has no text", hint=HINT)
-    _reject_unsupported_formats(table, rows[0])
+    _reject_unsupported_formats(table, rows)
     width, known_labels = _width_of(rows), {normalize_label(name) for name in classes}
     if width == LABEL_AND_TEXT_WIDTH and all(
         normalize_label(row[0]) in known_labels for _, row in rows
@@ -391,10 +392,18 @@ def _width_error(table: Table, number: int, row: list[str], columns: TextColumns
     return malformed(table.file, number, f"{reason}: {shown!r}", _QUOTING_HINT)
 
 
-def _reject_unsupported_formats(table: Table, first: Row) -> None:
+def _reject_unsupported_formats(table: Table, rows: list[Row]) -> None:
+    number, first = rows[0]
     for pattern, what, hint in _UNSUPPORTED_FORMATS:
-        if pattern.match(first[1][0].lstrip()):
-            raise malformed(table.file, first[0], what, hint)
+        if pattern.match(first[0].lstrip()):
+            raise malformed(table.file, number, what, hint)
+    if is_conll(rows):
+        raise DataSetError(
+            f"{path_text(table.file)} is in CoNLL format: each line is one word of a sentence, "
+            "with its tags",
+            hint="text-cnn predicts one label for a whole text; to tag words, write a program. If "
+            "the lines are separate texts, remove the blank lines between them",
+        )
 
 
 def _unidentified_columns_error(table: Table, first: Row, width: int) -> DataSetError:
