@@ -15,6 +15,7 @@ from greedw_p2p.data.language.columns import (
     TEXT_NAMES,
     normalize_column_name,
 )
+from greedw_p2p.data.language.conll import is_conll
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import pieces_of
 from greedw_p2p.errors import DataSetError
@@ -131,7 +132,8 @@ def _kind_of_lines(text: str) -> FileKind:
     is_header = len(rows[0]) == 2 and all(map(_is_number, rows[0]))
     if is_header or _are_mostly_true(list(map(_is_vector, body))) or _end_in_vectors(lines):
         return FileKind.VECTORS
-    return _names_or_texts(lines)
+    numbered = [(n, [line]) for n, line in enumerate(text.split("\n")) if line.strip()]
+    return FileKind.TEXTS if is_conll(numbered) else _names_or_texts(lines)
 
 
 def _is_text_header(line: str) -> bool:
