@@ -1,7 +1,7 @@
 """Checks that a machine has the data and the model with which a job was started."""
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 
 from greedw_p2p.analysis import fingerprint
@@ -72,10 +72,8 @@ def check_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
     )
 
 
-def check_data(
-    spec: JobSpec, program: Program, warn: Callable[[str], None], *, reads_samples: bool = True
-) -> None:
-    """Check that a program's data matches the job's, and warn about minor differences.
+def check_data(spec: JobSpec, program: Program, *, reads_samples: bool = True) -> None:
+    """Check that a program's data matches the job's.
 
     Raises:
         DataSetError: the data differs.
@@ -98,19 +96,14 @@ def check_data(
     if findings is not None and reads_samples and not difference:
         pairs = zip((findings.train, findings.held_out), sample_readers(program), strict=True)
         difference = max(fingerprint.difference(expected, *reader) for expected, reader in pairs)
-    if difference > fingerprint.DECODING_TOLERANCE:
+    if difference > fingerprint.ROUNDING_TOLERANCE:
         raise _error_type(spec)(
             f"data() in {program.name} has different samples, or a different order, on this "
             "machine than on the one that started the job",
             hint=(
-                "use the same files, seed random splits, and sort unordered collections such as "
-                "the files of a directory or a set of words"
+                "use the same files and the same versions of their decoders, seed random splits, "
+                "and sort unordered collections such as the files of a directory or a set of words"
             ),
-        )
-    if difference > fingerprint.ROUNDING_TOLERANCE:
-        warn(
-            "has slightly different samples in data() than the job started with: their floats "
-            f"differ by {100 * difference:.2g} %, as with another decoder or a few changed samples"
         )
 
 

@@ -135,7 +135,7 @@ class TrainedProgram:
             if self.data_error is not None:
                 raise self.data_error
             if self.spec.data_digest:  # a script's own weights have none
-                check_data(self.spec, program, self.host.warn)
+                check_data(self.spec, program)
         except DataSetError as error:
             cause = str(error).partition("\n")[0]
             self.host.warn(

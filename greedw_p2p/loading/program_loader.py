@@ -140,7 +140,7 @@ class ProgramLoader:
             program, backend = self.build(ModelRecipe.from_spec(spec))
             if spec.script is not None:
                 program.first_step = spec.script.first_step
-            check_data(spec, program, self.host.warn, reads_samples=not self._is_inspected)
+            check_data(spec, program, reads_samples=not self._is_inspected)
             check_model(spec, program, backend)
         backend.set_loss_kind(backend.declared_kind if findings is None else findings.loss)
         if not spec.metric_names:

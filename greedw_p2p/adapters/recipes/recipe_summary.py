@@ -197,7 +197,7 @@ class RecipeSummary(Record, frozen=True):
         with seeded(0), recipe.generators.restoring():
             read = partial(_read, recipe, errors)
             difference = fingerprint.difference(self.data, read, self.samples)
-        if difference > fingerprint.DECODING_TOLERANCE:
+        if difference > fingerprint.ROUNDING_TOLERANCE:
             raise errors[0] if errors else _difference_error("its samples differ")
 
     def check_values(self, recipe: Recipe, outcome: CheckedOutcome) -> None:
