@@ -2,7 +2,7 @@
 
 Samples are drawn from across the data set: all of a small set, and as many of a large set as can be
 read within ``_READ_LIMITS``. Integers, text and shapes must be equal. Floats and pixels are
-compared by random projections, because another version of a decoder changes them slightly.
+compared by random projections, because processors may round them differently.
 """
 
 import dataclasses
@@ -24,11 +24,7 @@ from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.shipping.relocation import original_text
 
 ROUNDING_TOLERANCE: Final = 1e-4
-"""Relative difference up to which samples count as equal. Processors may round differently."""
-
-DECODING_TOLERANCE: Final = 0.05
-"""Relative difference above which the data differs. JPEG decoders differ by about one level in 255,
-or 1 %."""
+"""Relative difference up to which samples count as equal."""
 
 _GROUPS: Final = SKETCH_BYTES_MAX // 4 - 1
 """Number of sample groups. The sketch (the fingerprint's random projections) has one float per

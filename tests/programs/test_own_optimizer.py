@@ -263,7 +263,7 @@ def metrics(model, batch):
 
 
 def test_metrics_are_means_over_all_held_out_samples(make_program: MakeProgram) -> None:
-    spec, _ = examine_program(make_program(source_of(SGD) + METRICS))
+    spec, _ = examine_program(make_program(source_of(SGD) + METRICS), micro_batch=16)
     rounds = Rounds(spec)
     x, y = torch.utils.data.default_collate(rounds.replica.trainer.program.held_out)
     expected = {"size": float(x.abs().mean()), "first_class": float(x[y == 0, 0].mean())}
@@ -271,6 +271,12 @@ def test_metrics_are_means_over_all_held_out_samples(make_program: MakeProgram) 
     exact = Rounds(changed_spec(spec, reduction=type(spec.mode.reduction).EXACT))
     parts = exact.replica.evaluate(16, 24).plus(exact.replica.evaluate(0, 16))
     assert parts.named == exact.evaluate().named
+
+
+def test_metric_that_is_not_finite_on_one_batch_has_no_value(make_program: MakeProgram) -> None:
+    source = "def metrics(model, batch): return {'odd': 1 / torch.tensor(len(batch[1]) - 8)}"
+    spec, _ = examine_program(make_program(source_of(SGD) + source), micro_batch=16)
+    assert named_metrics(spec, Rounds(spec).evaluate()) == {"odd": None}
 
 
 @pytest.mark.parametrize(

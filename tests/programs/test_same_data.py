@@ -9,12 +9,10 @@ import pytest
 
 from greedw_p2p.analysis import fingerprint
 from greedw_p2p.data.permutation import epoch_permutation
-from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.loading.main_file import load
-from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.loading.registry import open_replica
-from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.reading import MicroBatch
 from tests.support.specs import changed_spec
 
@@ -63,23 +61,33 @@ def with_row(table, number, row):
     ],
     ids=["labels", "order", "scale", "channels", "unit", "offset", "tail", "nan", "text", "tokens"],
 )
-def test_different_samples_exceed_the_decoding_tolerance(one, other) -> None:
-    assert difference(one, other) > fingerprint.DECODING_TOLERANCE
+def test_different_samples_exceed_the_tolerance(one, other) -> None:
+    assert difference(one, other) > fingerprint.ROUNDING_TOLERANCE
 
 
-def test_different_decoder_or_one_changed_row_is_detected_but_tolerated() -> None:
+def test_different_decoder_or_one_changed_row_is_detected() -> None:
     for one, other in (
         (IMAGES, DECODED),
         (IMAGES / 255, DECODED / 255),
         (TABLE, with_row(TABLE, 77, TABLE[77] * 1.1)),
     ):
-        assert (
-            fingerprint.ROUNDING_TOLERANCE < difference(one, other) < fingerprint.DECODING_TOLERANCE
-        )
+        assert difference(one, other) > fingerprint.ROUNDING_TOLERANCE
 
 
 def test_float32_rounding_is_within_the_rounding_tolerance() -> None:
     assert difference(TABLE, TABLE.astype(np.float32)) < fingerprint.ROUNDING_TOLERANCE
+
+
+def test_repaired_sample_is_not_compared_but_the_others_are() -> None:
+    def read(numbers):
+        if 77 in numbers:
+            raise ProgramError("cut short")
+        return TABLE[numbers]
+
+    expected = fingerprint.fingerprint_of(read, len(TABLE))
+    assert fingerprint.difference(expected, TABLE.__getitem__, len(TABLE)) == 0
+    changed = with_row(TABLE, 78, 0).__getitem__
+    assert fingerprint.difference(expected, changed, len(TABLE)) > fingerprint.ROUNDING_TOLERANCE
 
 
 def test_fingerprint_samples_all_parts_of_a_huge_data_set() -> None:
@@ -92,20 +100,12 @@ def test_fingerprint_samples_all_parts_of_a_huge_data_set() -> None:
 STORED = TINY + "def data(): return [(row, row[0] > 0) for row in np.load('rows.npy')], []\n"
 
 
-def test_different_floats_are_rejected_and_slightly_different_floats_cause_a_warning(
-    make_program: MakeProgram,
-) -> None:
-    path, rows, warnings = make_program(STORED), DRAWS.normal(size=(300, 6)), list[str]()
+def test_slightly_different_floats_are_rejected(make_program: MakeProgram) -> None:
+    path, rows = make_program(STORED), DRAWS.normal(size=(300, 6))
     np.save(path.with_name("rows.npy"), rows)
     spec = spec_of(path)
     open_replica(spec)
     np.save(path.with_name("rows.npy"), rows * 1.002)
-    unload_program()
-    programs = ProgramLoader(ProgramHost(warn=warnings.append))
-    programs.prepare(str(path), ProgramOptions(spec.seed, spec.batch))
-    open_replica(spec, programs)
-    assert "has slightly different samples" in warnings.pop()
-    np.save(path.with_name("rows.npy"), rows * [1, 1, 1, -1, 1, 1])
     unload_program()
     with pytest.raises(
         DataSetError, match="has different samples, or a different order, on this machine"

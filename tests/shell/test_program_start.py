@@ -137,8 +137,6 @@ def test_changed_data_is_refused_by_resume_and_not_needed_by_export_or_predict(
     before = json.loads(on("a", "predict", rows, "--json").out)["predictions"]
     new = rows.rename(tmp_path / "new.npy")
     np.save(rows, np.load(new) * 1.003)
-    assert "slightly different samples" in on("a", "resume", "--epochs", 2, "--lr", 1e-9).err
-    np.save(rows, np.load(new) + 1)
     assert (
         "has different samples, or a different order, on this machine"
         in on("a", "resume", "--epochs", 3, code=6).err

@@ -1,8 +1,8 @@
 """Parse the lines of an edge list in a known layout, with one regular expression per layout.
 
 Blank lines, lines without any content in their fields, and lines that begin with ``#``, ``%`` or
-``//`` are skipped. Extra columns are ignored. A number must fill its cell, so ``1 200`` and ``3 kg``
-are never read as their first part.
+``//`` are skipped. Extra columns are ignored. A number must fill its cell, so ``1 200`` and
+``3 kg`` are never read as their first part.
 """
 
 import re

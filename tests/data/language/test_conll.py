@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from greedw_cli.files.file_kind import kind_of
+from greedw_cli.files.file_summary import summarize_file
 from greedw_p2p.data.language.texts import load_texts, read_new_texts
 from greedw_p2p.errors import DataSetError
 
@@ -80,3 +82,10 @@ def test_short_texts_are_read(tmp_path: Path, text: str) -> None:
     (file := tmp_path / "train.txt").write_text(text)
     texts = load_texts(str(file))
     assert len(texts.train) + len(texts.held_out) == text.count("\t")
+
+
+@pytest.mark.parametrize("text", TAGGED.values(), ids=TAGGED)
+def test_check_gives_tagged_tokens_to_the_reader_of_texts(tmp_path: Path, text: str) -> None:
+    (file := tmp_path / "train.txt").write_text(text)
+    with pytest.raises(DataSetError, match="CoNLL format"):
+        summarize_file(file, kind_of(file), None)
