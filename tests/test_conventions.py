@@ -92,6 +92,7 @@ UNREGISTERED = {
         ("fixed_draws.py", "setattr"), ("generators.py", "setattr"), ("interceptor.py", "setattr"),
         ("job_follower.py", "setattr"), ("metric_watch.py", "setattr"),
         ("parameter_gradients.py", "setattr"), ("saving.py", "setattr"),
+        ("python_variables.py", "setattr"),
         ("tensor_undo.py", "setattr"), ("tensors.py", "setattr"), ("trainer_values.py", "setattr"),
     },
     "short-lived objects, which the registry would keep alive": {

@@ -126,7 +126,8 @@ def test_unlike_devices_are_repaired_after_every_round_or_with_fastest_at_the_en
     source = source_of("return Sgd(parameters, 0.1, momentum=0.9)")
     path.write_text(ON_DEVICE + source + ROUNDS_UNLIKE_THE_CPU.format(repairs=str(repairs)))
     cluster = form("a", "b", a=ENVIRONMENT | {"GREEDW_DEVICE": "cpu"}, b=ENVIRONMENT)
-    options = "--batch", 32, "--steps", 12, "--max-share", 0.5, "--json", *fastest
+    options = "--batch", 32, "--steps", 12, "--max-share", 0.5, "--json"
+    options += fastest or ("--micro-batch", 16)  # the model has batch normalization
     trained = greedw(
         "train", path, *options, "--state-dir", cluster.first.state_dir, limit_s=WAIT_S
     )

@@ -6,7 +6,7 @@ then moved into the sums.
 
 Float16 uses dynamic loss scaling: the loss is multiplied by a large power of two before the
 backward pass, so that small gradients do not underflow. If a gradient overflows, the share is
-recomputed with half the scale, so no round is skipped. Each machine has its own scale, because it
+recomputed with half the scale, so no round fails. Each machine has its own scale, because it
 sends unscaled sums.
 """
 

@@ -5,7 +5,7 @@ Rules:
 1. A node's *residual* is the part of its gradients that it has not sent. It stays on the device,
    and is added to the next gradient.
 2. Residuals are local, and losing them is harmless. They are dropped unless their share was applied
-   next, so a repeated attempt or a skipped round never counts a sample twice.
+   next, so a repeated attempt never counts a sample twice.
 3. The bases (``factors.py``) depend only on the committed results. Snapshots include them, and a
    snapshot without them gives the initial bases.
 4. Single-node mode sends nothing, and so compresses nothing.

@@ -145,6 +145,6 @@ def share_report(
 def _mark_non_finite(partial: MetricSums, *, is_finite: bool) -> MetricSums:
     """Return the metrics, with a NaN loss if a gradient is not finite.
 
-    The decision to skip a round depends only on the loss.
+    Whether a round fails depends only on the loss.
     """
     return partial if is_finite else msgspec.structs.replace(partial, loss_sum=math.nan)
