@@ -11,7 +11,7 @@ import msgspec
 from greedw_p2p.analysis import fingerprint, plain_values, regrouping, sample_scan
 from greedw_p2p.analysis.job_checks import program_info, sample_readers
 from greedw_p2p.analysis.regrouping import RegroupingAnalysis
-from greedw_p2p.analysis.splitting import analyze_splitting
+from greedw_p2p.analysis.splitting import analyze_splitting, with_default_obstacle
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
     BATCH_NORM_OBSTACLE,
@@ -84,7 +84,11 @@ def inspect_program(
     _check_options(program, options)
     layout = FlatLayout.from_arrays(backend.buffers, backend.trained)
     with program.watch_files():
+        if not program.batch_size:
+            _check_variables(program, backend, recipe)
         splitting = _detect_splitting(program, backend, options.seed, batch)
+        if not (program.batch_size or options.micro_batch or "fastest" in options.option_names):
+            splitting = with_default_obstacle(splitting, has_loss_state=backend.has_loss_state)
         train, held_out = (fingerprint.fingerprint_of(*one) for one in sample_readers(program))
         steps = options.steps or options.epochs * -(-program.epoch_samples // batch)
         state_bytes, obstacle = (
@@ -98,7 +102,9 @@ def inspect_program(
         is_flexible &= normalizes_parts or not splitting.has_batch_norm
         is_numpy = isinstance(backend, NumpyBackend)
         read = partial(_read_batch, program, backend, options.seed)
-        batches, grouping = sample_scan.first_batches(program, read), RegroupingAnalysis()
+        # The frameworks' default collation never pads.
+        size = options.batch if program.collate and not is_numpy else 0
+        batches, grouping = sample_scan.first_batches(program, read, size), RegroupingAnalysis()
         if is_flexible and not (is_partial or splitting.slicing or splitting.has_batch_norm):
             splitting, grouping = _detect_padding(
                 program, backend, options.seed, batches, splitting, is_comparable=bool(train.count)
@@ -126,7 +132,7 @@ def inspect_program(
             bfloat16_gradients=_bfloat16_gradients(layout, backend),
             verified_samples_min=splitting.samples_min,
             regrouping=grouping.regrouping,
-            typical_size=sum(one.size for one in batches) // max(len(batches) * batch, 1),
+            typical_size=_typical_size(batches) if program.batch_size else 0,
             shapes=grouping.shapes,
         )
     findings = program.complete_findings(findings)
@@ -154,6 +160,10 @@ def inspect_program(
     description = tuple(f"note: {note}" for note in notes)
     info, warnings = program_info(program, backend), tuple(program.warnings)
     return replace(info, findings=findings, description=description, warnings=warnings)
+
+
+def _typical_size(batches: Sequence[sample_scan.ScannedBatch]) -> int:
+    return sum(one.size for one in batches) // max(sum(len(one.positions) for one in batches), 1)
 
 
 def _verify(program: Program, options: ProgramOptions) -> bool:
@@ -316,8 +326,8 @@ def _analyze(
         content = own = _read_batch(program, backend, seed, group)
         if slicing is not None:
             content = BatchSlice(content, len(group), call.part or range(len(group)), slicing)
-        # A script promises the result of python.
-        if program.batch_size and not program.obstacle and call.part is None and call.term is None:
+        is_traceable = not program.obstacle and not isinstance(backend, NumpyBackend)
+        if is_traceable and call.part is None and call.term is None:
             structure.samples, content = len(positions), TracedBatch(content, structure)
             for path, varies in plain_values.varied_fields(own, len(group)).items():
                 has_varied[path] = has_varied.get(path, False) or varies
@@ -407,6 +417,17 @@ def _check_options(program: Program, options: ProgramOptions) -> None:
         raise ProgramError(
             f"--target-accuracy can never be reached: {program.name} has no accuracy",
             hint="define correct(model, batch), and hold samples out in data()",
+        )
+
+
+def _check_variables(program: Program, backend: ModelBackend, recipe: ModelRecipe) -> None:
+    samples = recipe.first_batch_size or min(DRY_RUN_SAMPLES, program.epoch_samples)
+    content = _read_batch(program, backend, recipe.seed, range(samples))
+    if name := backend.influential_variable(content, samples):
+        raise ProgramError(
+            f"loss() in {program.name} changes the variable {name}, on which the training depends. "
+            "Each machine would have its own, and checkpoints would lack it",
+            hint="keep it in a buffer of the model: register_buffer()",
         )
 
 

@@ -1,4 +1,4 @@
-"""Decides whether a script's samples may get other padding, and other neighbors in their pass.
+"""Decides whether a program's samples may get other padding, and other neighbors in their pass.
 
 Samples cannot prove that a loss ignores their grouping, so its operations decide first:
 
@@ -82,13 +82,13 @@ def find_regrouping(
     """Return how splittable batches are cut; None if their parts must not be collated alone."""
     if not first:
         return RegroupingAnalysis()
-    batches = [*first, *sample_scan.later_batches(program, read, len(first))]
+    batches = [*first, *sample_scan.later_batches(program, read, first)]
     try:
         if _are_equal(read, batches):
             return RegroupingAnalysis(shapes=BatchShapes(Collation.EQUAL, first[0].row_shapes))
         return _Analysis(program, backend, read, splitting, batches).find(allowed)
     except ProgramError:  # a sample alone or unlike samples cannot be collated
-        return RegroupingAnalysis() if program.batch_size == 1 else None
+        return RegroupingAnalysis() if len(first[0].positions) == 1 else None
 
 
 def is_exact(
@@ -100,7 +100,7 @@ def is_exact(
     """
     if findings.shapes is None or not findings.shapes.shortest:
         return True
-    batches = sample_scan.first_batches(program, read)
+    batches = sample_scan.first_batches(program, read, program.batch_size)
     samples = sample_scan.scan_samples(read, batches) if batches else []
     if not (positions := _small_group(samples, 2)):
         return bool(samples)
@@ -169,7 +169,7 @@ class _Analysis:
         splitting: SplitAnalysis,
         batches: Sequence[ScannedBatch],
     ) -> None:
-        self._batch: Final = program.batch_size
+        self._batch: Final = len(batches[0].positions)
         self._is_compiled: Final = backend.compiled_graphs() > 0
         self._read: Final = read
         self._samples_min: Final = splitting.samples_min

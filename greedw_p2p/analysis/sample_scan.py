@@ -1,4 +1,4 @@
-"""Reads a part of a script's first epoch, to find the sizes and shapes of its samples.
+"""Reads a part of the first epoch, to find the sizes and shapes of its samples.
 
 The first batches give the typical size. The others are drawn from the epoch, because data may be
 sorted by length. No result relies on the scan being complete: ``batch_parts.py`` checks each step.
@@ -38,7 +38,7 @@ ReadBatch = Callable[[Sequence[int]], Batch]
 
 
 class ScannedBatch(NamedTuple):
-    """One of the script's own batches."""
+    """One of the program's own batches."""
 
     positions: range
     size: int
@@ -57,12 +57,12 @@ class ScannedSample(NamedTuple):
     reading_s: float
 
 
-def first_batches(program: Program, read: ReadBatch) -> list[ScannedBatch]:
-    """Return a script's first full batches; none for any other program."""
+def first_batches(program: Program, read: ReadBatch, size: int) -> list[ScannedBatch]:
+    """Return the first full batches of a size; none if that is 0."""
     batches: list[ScannedBatch] = []
     deadline_s = time.monotonic() + _READING_S_MAX
     with suppress(ProgramError):  # the round with such a sample reports it
-        for positions in _full_batches(program, _FIRST_SAMPLES):
+        for positions in _full_batches(program, size, _FIRST_SAMPLES):
             batches.append(_scan_batch(read, positions))
             is_enough = positions.stop >= _EQUAL_SAMPLES and len(batches) >= _BATCHES_MIN
             is_equal = is_enough and len({one.size for one in batches}) == 1
@@ -71,10 +71,13 @@ def first_batches(program: Program, read: ReadBatch) -> list[ScannedBatch]:
     return batches
 
 
-def later_batches(program: Program, read: ReadBatch, known: int) -> list[ScannedBatch]:
-    """Return some of the batches that follow a number of first ones."""
-    later = _full_batches(program, _POSITIONS_MAX)[known:]
-    count = min(len(later), max(_SAMPLES // program.batch_size - known, _BATCHES_MIN))
+def later_batches(
+    program: Program, read: ReadBatch, first: Sequence[ScannedBatch]
+) -> list[ScannedBatch]:
+    """Return some of the batches that follow the first ones."""
+    size = len(first[0].positions)
+    later = _full_batches(program, size, _POSITIONS_MAX)[len(first) :]
+    count = min(len(later), max(_SAMPLES // size - len(first), _BATCHES_MIN))
     batches: list[ScannedBatch] = []
     deadline_s = time.monotonic() + _READING_S_MAX / 2
     for positions in random.Random(0).sample(later, count):  # noqa: S311 - not for cryptography
@@ -110,8 +113,8 @@ def are_rows(read: ReadBatch, positions: Sequence[int]) -> bool:
     return has_rows(fields_of(read(positions)), singles)
 
 
-def _full_batches(program: Program, samples: int) -> list[range]:
-    if not (size := program.batch_size):
+def _full_batches(program: Program, size: int, samples: int) -> list[range]:
+    if not (size := min(size, program.epoch_samples)):
         return []
     count = min(max(samples // size, _BATCHES_MIN), program.epoch_samples // size)
     return [range(number * size, (number + 1) * size) for number in range(count)]

@@ -1,5 +1,6 @@
-"""The operations of a loss show a masked mean, also if the mask keeps or drops all samples."""
+"""The operations of a loss show its dependence on the batch, whatever the samples' values are."""
 
+import math
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -67,3 +68,120 @@ def test_count_over_the_batch_is_found(loss, is_kept):
 )
 def test_loss_without_such_a_count_is_accepted(loss):
     assert not depends_on_batch(loss, is_kept=True)
+
+
+def structure_of(loss, lengths=(5,)):
+    """Trace a loss of (outputs, ids, tasks) for each padded length."""
+
+    def compute(batch):
+        ids, tasks = batch
+        return loss(ids.sum(1) * torch.ones((), requires_grad=True), ids, tasks)
+
+    structure, program = LossStructure(), SimpleNamespace(directory=Path(__file__).parent)
+    structure.samples = 3
+    for length in lengths:
+        batch = torch.arange(3 * length).view(3, length), torch.zeros(3, dtype=torch.int64)
+        traced_loss(program, compute, TracedBatch(batch, structure, has_padding=True))
+    return structure
+
+
+def unpacking(x, _, tasks):
+    first, *_ = tasks
+    return (x * first).mean()
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda x, _, tasks: x.mean() * [1, 2][tasks[0]],
+        lambda x, _, tasks: x.mean() * tasks[-1].item(),
+        lambda x, _, tasks: (x * torch.ones(2)[tasks[:1]]).mean(),
+        lambda x, ids, _: x.mean() if ids[0, 0] == 7 else x.sum(),
+        lambda x, ids, _: x.mean() * ids.select(0, 1).sum(),
+        unpacking,
+    ],
+)
+def test_use_of_one_row_for_all_is_found(loss):
+    assert structure_of(loss).uses_some_rows
+
+
+@pytest.mark.parametrize(
+    ("loss", "has_varied"),
+    [
+        (lambda x, _, tasks: x.mean() * max(tasks.tolist()), False),
+        (lambda x, _, tasks: x.mean() * torch.ones(2)[tasks.max()], False),
+        (lambda x, _, tasks: sum(x[at] * int(tasks[at]) for at in range(3)), False),
+        (lambda x, ids, _: sum(x[at] * int(ids[at, 0]) for at in range(3)), True),
+        (lambda x, ids, _: (x * torch.from_numpy(ids.numpy())[:, 0]).mean(), True),
+    ],
+)
+def test_read_of_all_rows_is_found_with_whether_they_differ(loss, has_varied):
+    structure = structure_of(loss)
+
+    assert structure.reads_values
+    assert not structure.uses_some_rows
+    assert list(structure.has_varied.values()) == [has_varied]
+
+
+def logging(x, ids, tasks):
+    tokens = (ids > 0).sum().item()
+    values = {}
+    values["task"] = int(tasks[0])
+    if tasks.any() or ids.shape[1] > 6:
+        print(f"{tokens / len(ids):.1f}", values)  # noqa: T201
+    return x.mean()
+
+
+def checking(x, ids, _):
+    assert ids.size(1) <= 512
+    if ids.max() > 99 or ids.shape[1] != (ids > 0).shape[1]:
+        raise ValueError(ids[0].tolist())
+    return x.mean()
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        logging,
+        checking,
+        lambda x, ids, _: ((ids > 0).sum().float(), x.mean())[1],
+        lambda x, ids, _: sum(x[at] * ids[at, 0] for at in range(len(ids))),
+        lambda x, ids, _: (x[:, None] * torch.arange(ids.shape[1]) * (ids > 0)).sum(),
+        lambda x, ids, _: x.mean() * (2 if ids[:, :2].shape[1] > 1 else 1),
+    ],
+)
+def test_harmless_code_is_no_read_and_no_branch(loss):
+    structure = structure_of(loss, (5, 8))
+
+    assert not structure.reads_values
+    assert not structure.uses_some_rows
+    assert not structure.depends_on_batch
+    assert not structure.depends_on_padding
+
+
+def logarithm(x, ids, _):
+    scale = math.log(ids.sum().item())
+    print(scale)  # noqa: T201
+    return x.mean() * scale
+
+
+def test_logged_count_that_the_loss_uses_too_is_found():
+    assert structure_of(logarithm).depends_on_batch
+
+
+@pytest.mark.parametrize(
+    "scale",
+    [
+        lambda ids: 2 if ids.shape[1] > 32 else 1,
+        lambda ids: 2 if 40 < ids.size(-1) - 1 < 50 else 1,
+        lambda ids: min(ids.numel(), 999),
+        lambda ids: 1 + ids.shape[1] % 3,
+        lambda ids: {64: 2}.get(ids.shape[1], 1),
+        lambda ids: len(ids[1]) // 32 + 1,
+        lambda ids: torch.where(torch.arange(ids.shape[1]).max() > 32, 2, 1),
+        lambda ids: torch.arange(ids.shape[1])[-1].item() // 32 + 1,
+        lambda ids: torch.zeros(3).uniform_(0, 1 / ids.shape[1]),
+    ],
+)
+def test_branch_on_the_padded_length_is_found_although_no_length_takes_it(scale):
+    assert structure_of(lambda x, ids, _: (x * scale(ids)).mean(), (5, 8)).depends_on_padding

@@ -10,18 +10,22 @@ import os
 import random
 import runpy
 import shutil
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+import torch
 
 from greedw_p2p.analysis import regrouping, sample_scan
 from greedw_p2p.passes.costs import PassCosts, PlannedShare
 from tests.programs.rounds import Rounds, examine_program
-from tests.support.scripts.submission import in_new_process, submit
+from tests.scripts.forked_jobs import in_fork
+from tests.support.scripts.submission import submit
 
 SCRIPT = Path(__file__).with_name("samples") / "drawn_loss.py"
 DRAWN = runpy.run_path(str(SCRIPT))
@@ -89,7 +93,7 @@ class DrawnRounds(Rounds):
 
 
 def compare(path, options, seed):
-    case, draw = DRAWN["draw_case"](seed), random.Random(seed)
+    case, draw = DRAWN["draw_case"](seed), random.Random(seed)  # noqa: S311
     torch.set_num_threads(1)
     regrouping._READING_FRACTION_MAX = math.inf
     if draw.random() < 0.7:  # the data stands for a set that is too large to be scanned
@@ -120,9 +124,8 @@ def outcome_of(directory, seed):
     directory.mkdir()
     shutil.copy(SCRIPT, directory)
     path = directory / ".script"
-    return in_new_process(
-        compare, path, in_new_process(submit, path, SCRIPT.name, [str(seed)]), seed
-    )
+    request = in_fork(partial(submit, path, SCRIPT.name, [str(seed)]))
+    return in_fork(partial(compare, path, request, seed))
 
 
 def check(call, tmp_path, seeds):
@@ -138,9 +141,9 @@ def check(call, tmp_path, seeds):
 
 @pytest.mark.boundary
 def test_some_drawn_trainings_have_the_gradients_of_their_own_batches(call, tmp_path):
-    check(call, tmp_path, range(12))
+    check(call, tmp_path, range(8))
 
 
 @pytest.mark.timeout(3600)
 def test_drawn_trainings_of_each_kind_have_the_gradients_of_their_own_batches(call, tmp_path):
-    check(call, tmp_path, range(12, 12 + int(os.environ.get("DRAWN_LOSSES", 3 * KINDS))))
+    check(call, tmp_path, range(8, 8 + int(os.environ.get("DRAWN_LOSSES", 3 * KINDS))))

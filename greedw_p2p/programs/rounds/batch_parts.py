@@ -1,8 +1,8 @@
-"""Reads the parts of a script's batches, so that they add up to the script's own batch.
+"""Reads the parts of a program's batches, so that they add up to the program's own batch.
 
 A part that is collated from its own samples may get less padding. That is allowed only if each
 sample of its batch is within the tested ``BatchShapes``. Any other part consists of rows of the
-script's batch. If that has no such rows, the machine with its first sample computes all of it.
+program's batch. If that has no such rows, the machine with its first sample computes all of it.
 These decisions depend only on the data, so all machines make the same.
 """
 
@@ -26,6 +26,9 @@ from greedw_p2p.programs.batch_fields import (
 from greedw_p2p.programs.batches import BatchSlice, SlicingError, rows_of
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.rounds.unlabeled import corrected_part, has_ignored_label
+
+_TESTED_SAMPLES: Final = 4
+"""Every analysis has compared the first samples, up to this number."""
 
 ReadPositions = Callable[[int, Sequence[int]], Batch]
 """Returns the batch of some positions in an epoch's order."""
@@ -60,8 +63,8 @@ class BatchParts:
         if self._findings is not None and self._findings.slicing is not None:
             rows = range(part.start - whole.start, part.stop - whole.start)
             return BatchSlice(self.collate(epoch, whole), len(whole), rows, self._findings.slicing)
-        if part == whole:
-            return self.collate(epoch, whole)
+        if part == whole or part.stop > whole.stop:  # a local step may span two batches
+            return self.collate(epoch, part)
         if shapes is None or shapes.collation is Collation.EQUAL:
             return self._read_equal(epoch, part)
         is_other = shapes.collation is Collation.OTHER
@@ -90,7 +93,7 @@ class BatchParts:
         return not needs_rows or has_rows(fields_of(content), singles)
 
     def kept(self, epoch: int, part: range) -> Batch:
-        """Return a part with the script's own padding, or a ``WholeBatch``."""
+        """Return a part with the program's own padding, or a ``WholeBatch``."""
         whole, shapes = self.batch_at(part.start), self._shapes
         content = self.collate(epoch, whole)
         if part == whole:
@@ -123,7 +126,7 @@ class BatchParts:
 
     def _changes_weights(self, batch: Batch) -> bool:
         """Return whether some samples have an ignored label, which changes the others' weights."""
-        return self._corrects_unlabeled and has_ignored_label(batch)
+        return has_ignored_label(batch) and self._corrects_unlabeled
 
     @cached_property
     def _corrects_unlabeled(self) -> bool:
@@ -131,7 +134,7 @@ class BatchParts:
         findings = self._findings
         if findings is None or not findings.is_splittable or findings.loss is not LossKind.MEAN:
             return False
-        return not has_ignored_label(self.collate(0, self.batch_at(0)))
+        return not has_ignored_label(self.collate(0, self.batch_at(0)[:_TESTED_SAMPLES]))
 
 
 def _rows(batch: Batch, whole: range, part: range) -> Batch:

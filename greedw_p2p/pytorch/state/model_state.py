@@ -147,6 +147,7 @@ class ModelState:
     def restore_initial(self) -> None:
         """Return to the values that the model had after its dry run."""
         self.load(self._initial)
+        self.buffers.reset()  # a script's model may get another backend, which reads them
 
     # -- reading the state ----------------------------------------------------------------------
 

@@ -48,6 +48,7 @@ def draw_case(seed):
 def draw_samples(case):
     draw, samples = random.Random(case.seed), []
     rare = set(draw.sample(range(case.first_rare, case.samples), 3))
+    has_unlabeled = case.kind == "unlabeled" and case.batch > 3
     for number in range(case.samples):
         length = min(4 + int(draw.lognormvariate(1.5, 0.9)), USUAL_LENGTH_MAX)
         length = 12 if case.has_equal_start and number < 64 else length
@@ -65,7 +66,7 @@ def draw_samples(case):
         samples.append({
             "ids": torch.tensor([draw.randrange(1, 20) for _ in range(length)]),
             "answer": torch.tensor([draw.randrange(3) for _ in range(answer)]),
-            "label": -100 if is_rare and case.kind == "unlabeled" and case.batch > 3 else number % 3,
+            "label": -100 if is_rare and has_unlabeled else number % 3,
             "task": int(task),
             "flag": is_rare,
         })  # fmt: skip
