@@ -54,12 +54,12 @@ def predict(job: TrainedProgram, files: Sequence[str], path: str = "") -> Iterat
 
     Raises:
         ProgramError: the program fails on the samples or lacks a required function.
-        DataSetError: the program's model differs from the job's.
+        DataSetError: the program's model or data differs from the job's.
     """
     spec, program = job.spec, job.program(path)
     if job.data_error is not None and not files:
         raise job.data_error
-    job.warn_if_data_differs(program)
+    job.check_vocabulary(program)
     trained = _load_model(job, program)
     size = spec.mode.micro_batch_size
     size = MICRO_BATCH if spec.has_flexible_micro_batch else size

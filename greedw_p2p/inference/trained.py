@@ -3,7 +3,7 @@
 import gc
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,9 +14,11 @@ from greedw_p2p.analysis.job_checks import check_data
 from greedw_p2p.description.program_settings import DIGEST_LAYOUT
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, DataSetError
+from greedw_p2p.inference.variable_state import has_variable_state
 from greedw_p2p.jobs.job import StateBytes
 from greedw_p2p.loading.main_file import load, open_program
 from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.loading.script_detection import refusing_training
 from greedw_p2p.programs.batches import to_device
 from greedw_p2p.programs.flat_layout import FlatLayout
 from greedw_p2p.programs.host import ProgramHost
@@ -122,25 +124,34 @@ class TrainedProgram:
             if not is_secret_variable(name, os.environ[name]):  # the model file has no credentials
                 del os.environ[name]
         launch = msgspec.structs.replace(launch, variables=self._variables | launch.variables)
-        program = open_program(Path(path or self.spec.data_dir), launch, seed)
+        with refusing_training(Path(path)) if path else nullcontext():
+            program = open_program(Path(path or self.spec.data_dir), launch, seed)
         try:
             program.read_data()
         except DataSetError as error:
             self.data_error = error
         return program
 
-    def warn_if_data_differs(self, program: Program) -> None:
-        """Warn if the program's data is missing or is not the job's."""
+    def check_vocabulary(self, program: Program) -> None:
+        """Raise DataSetError unless all that the program derives from its data is as in the job.
+
+        Missing data is accepted if ``data()`` has no place to leave a vocabulary or class list.
+        """
         try:
-            if self.data_error is not None:
+            if self.data_error is not None and has_variable_state(program):
                 raise self.data_error
-            if self.spec.data_digest:  # a script's own weights have none
+            # A script's own weights have no digest.
+            if self.data_error is None and self.spec.data_digest:
                 check_data(self.spec, program, self.host.warn)
         except DataSetError as error:
             cause = str(error).partition("\n")[0]
-            self.host.warn(
-                f"a vocabulary or class list made from the data may not be the job's: {cause}"
-            )
+            raise DataSetError(
+                f"a vocabulary or class list made from the data would not be the job's: {cause}",
+                hint=(
+                    "restore the data that the job was trained on. To get only the weights: "
+                    f"greedw export {self.spec.id} --output model.safetensors"
+                ),
+            ) from error
 
     def model(self, program: Program, device: Any = "cpu") -> Any:  # noqa: ANN401
         """Return the program's model with the trained values, in evaluation mode.
@@ -203,7 +214,7 @@ class TrainedProgram:
             return self.program(seed=1).model(self.spec.seed + 1)
 
         program = self.program()
-        self.warn_if_data_differs(program)
+        self.check_vocabulary(program)
         save_pretrained(program, self.model(program), self.file, directory, rebuild)
 
     def external_parameters(self) -> dict[str, Any]:
@@ -242,11 +253,8 @@ class TrainedProgram:
         with program.wrap_errors("state_dict()"):
             state_dict: dict[str, Any] = dict(model.state_dict())
             pretrained_keys = matching_keys(model, other_seed_signatures)
-        if self.data_error is not None and not state_dict.keys() <= self.file.keys.keys():
-            cause = str(self.data_error).partition("\n")[0]
-            self.host.warn(
-                f"extra state that the program makes from its data may be wrong: {cause}"
-            )
+        if not state_dict.keys() <= self.file.keys.keys():  # extra state may come from the data
+            self.check_vocabulary(program)
         if pretrained_keys:
             self.host.warn(
                 f"{len(pretrained_keys):,} frozen parameters that model() loads are left out; "

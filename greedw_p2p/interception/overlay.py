@@ -321,6 +321,15 @@ class Overlay:
         if self.exists(source):
             self.remove(source, is_directory=is_directory)
 
+    def apply_directories(self) -> bool:
+        """Create the private directories as real ones, if the view has no other change."""
+        private = list(_walk(self._files))
+        if posix.listdir(self._markers) or not all(map(_is_directory, private)):
+            return False
+        for path in private:
+            _make_directories(path.removeprefix(self._files))
+        return True
+
     def _names(self, path: str) -> list[str]:
         entries = self.entries(path)
         return posix.listdir(path) if entries is None else [one.name for one in entries]

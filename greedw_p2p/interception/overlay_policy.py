@@ -65,6 +65,14 @@ def temporary_overlay(directory: Path, projects: Sequence[str]) -> Generator[Non
         _deactivate()
 
 
+def leave_unless_files_changed() -> bool:
+    """Use the real files again if this process has only created directories; return if it does."""
+    with suppress(OSError):
+        if (overlay := _active_overlay()) and overlay.apply_directories():
+            _deactivate()
+    return _active_overlay() is None
+
+
 def end_restart() -> list[str]:
     """End a restart's overlay in all processes, and return the files that it has kept."""
     if not isinstance(overlay := _active_overlay(), RestartOverlay):

@@ -26,6 +26,8 @@ _EVENTS: Final = {
 }
 """The position and the use of the path in each audit event."""
 
+_CREATING_FUNCTIONS: Final = frozenset({"os.mkdir", "os.rename", "os.replace"})
+
 
 class PathWatcher(FilePolicy):
     """Calls a function before each operation, with the use TEST, LIST, READ or UPDATE."""
@@ -49,6 +51,20 @@ class PathWatcher(FilePolicy):
             elif exists:
                 use = Use.READ
         self._report(argument._replace(use=use))
+        return argument.path
+
+
+class OverlaidPathWatcher(PathWatcher):
+    """A watcher for a process with an overlay, whose audit events have the private paths."""
+
+    functions = PathWatcher.functions | _CREATING_FUNCTIONS
+
+    def locate(self, argument: PathArgument) -> str:
+        """Report an argument, unless it is the old name of an entry."""
+        if argument.function not in _CREATING_FUNCTIONS:
+            return super().locate(argument)
+        if argument.use is not Use.MOVE:
+            self._report(argument._replace(use=Use.UPDATE))
         return argument.path
 
 

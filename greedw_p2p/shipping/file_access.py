@@ -80,7 +80,7 @@ class FileRecorder:
     Use it as a context manager, or call ``start`` and ``stop``.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, watcher: type[PathWatcher] = PathWatcher) -> None:
         """``directory`` is the directory of the program's main file."""
         self._directory = os.path.join(os.path.abspath(directory), "")
         self._prefixes = self._directory, os.path.join(os.path.realpath(directory), "")
@@ -91,7 +91,7 @@ class FileRecorder:
         self._is_sampling = False
         self._started_ns = time.time_ns()
         self._earlier_modules = set(sys.modules)
-        self._watcher = PathWatcher(self._record)
+        self._watcher = watcher(self._record)
 
     def __enter__(self) -> Self:
         self.start()

@@ -80,7 +80,7 @@ def test_check_finds_the_files_that_a_program_reads_and_prints_its_output_once(
 def test_failing_program_ends_check_with_error_and_no_traceback(
     make_program: MakeProgram, run_greedw: RunCommand, source: str, code: int, message: str
 ) -> None:
-    done = run_greedw("check", make_program(source))
+    done = run_greedw("check", make_program(f"{LINE}\n{source}"))
     assert (done.returncode, done.stdout) == (code, "")
     assert message in done.stderr
     assert "Traceback" not in done.stderr
@@ -90,7 +90,7 @@ def test_failing_program_ends_check_with_error_and_no_traceback(
 def test_an_interrupted_check_leaves_no_process_behind(
     make_program: MakeProgram, start_greedw: StartCommand
 ) -> None:
-    source = "import os, time\nprint(os.getpid(), flush=True)\ntime.sleep(60)"
+    source = LINE + "import os, time\nprint(os.getpid(), flush=True)\ntime.sleep(60)"
     with start_greedw("check", make_program(source), stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
         own = Path("/proc", process.stderr.readline().strip())

@@ -41,6 +41,13 @@ def base(kind=transformers.GPT2LMHeadModel):
         torch.manual_seed(0)
         return kind(config)
 
+def rotary():  # from_pretrained computes its frequencies again, in float32
+    config = transformers.LlamaConfig(
+        vocab_size=12, hidden_size=16, intermediate_size=8, num_hidden_layers=1,
+        num_attention_heads=2,
+    )
+    return transformers.LlamaForCausalLM(config)
+
 def lora(body, **options):
     config = peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True, **options)
     return peft.get_peft_model(body, config)
@@ -108,6 +115,7 @@ SUBMODULE = "warning: the directory holds only the model's submodule body"
     [
         ("base()", AUTO, ""),
         ("base().bfloat16()", AUTO, ""),
+        ("rotary().bfloat16()", f"{AUTO}.bfloat16()", ""),
         ("lora(base())", ADAPTER, ""),
         ("lora(base().bfloat16())", ADAPTER.replace("base()", "base().bfloat16()"), ""),
         ("lora(base(), modules_to_save=['ln_f'])", ADAPTER, ""),
@@ -134,6 +142,8 @@ def param_groups(model): return [{"params": [*model.parameters(), OFFSET]}]
 """
 STATISTICS = "Wrapper(base(), nn.BatchNorm1d(6, affine=False))"
 UNFROZEN = "changed(lora(base()), lambda m: m.transformer.ln_f.requires_grad_())"
+RANDOM_BASE = "lora(changed(base(), lambda m: m.transformer.wpe.reset_parameters()))"
+REPLACED = "changed(base(), lambda m: setattr(m.transformer.h[0].mlp, 'act', nn.Tanh()))"
 ADDED = "changed(base(), lambda m: setattr(m.transformer, 'drop', nn.Linear(8, 8)))"
 
 
@@ -146,8 +156,19 @@ ADDED = "changed(base(), lambda m: setattr(m.transformer, 'drop', nn.Linear(8, 8
         (ADDED, "", "trained values of transformer.drop.weight"),
         ("base()", OFFSET, "trained values of OFFSET$"),
         ("changed(Wrapper(base()), lambda m: m.add_module('b', base()))", "", "several: body, b$"),
+        (RANDOM_BASE, "", "not reproduce base_model.model.transformer.wpe.weight,"),
+        (REPLACED, "", "not reproduce transformer.h.0.mlp.act,"),
     ],
-    ids=["head", "statistics", "unfrozen base", "added layer", "loss parameter", "two models"],
+    ids=[
+        "head",
+        "statistics",
+        "unfrozen base",
+        "added layer",
+        "loss parameter",
+        "two models",
+        "random base",
+        "replaced layer",
+    ],
 )
 def test_model_that_the_directory_cannot_hold_is_refused(
     save: Any, model: str, more: str, message: str
@@ -156,21 +177,17 @@ def test_model_that_the_directory_cannot_hold_is_refused(
         save(source_of(model, more))
 
 
-RANDOM_BASE = "lora(changed(base(), lambda m: m.transformer.wpe.reset_parameters()))"
-REPLACED = "changed(base(), lambda m: setattr(m.transformer.h[0].mlp, 'act', nn.Tanh()))"
 SUBCLASS = "class Mine(transformers.GPT2LMHeadModel): pass\n"
 
 
 @pytest.mark.parametrize(
     ("model", "more", "warning"),
     [
-        (RANDOM_BASE, TOKENIZER, "not reproduce base_model.model.transformer.wpe.weight,"),
-        (REPLACED, TOKENIZER, "not reproduce transformer.h.0.mlp.act,"),
         ("base(Mine)", TOKENIZER + SUBCLASS, "Mine.from_pretrained()"),
         ("base()", "", "train_it.py hold none"),
         ("base()", "A, B = tokenizer(), tokenizer()", "train_it.py hold several: A, B"),
     ],
-    ids=["random base", "replaced layer", "own class", "no tokenizer", "two tokenizers"],
+    ids=["own class", "no tokenizer", "two tokenizers"],
 )
 def test_incomplete_directory_causes_one_warning(
     save: Any, tmp_path: Path, model: str, more: str, warning: str

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.errors import DataSetError
 from greedw_p2p.inference import program_prediction, trained
 from greedw_p2p.inference.outputs import to_json_value
 from greedw_p2p.inference.trained import TrainedProgram
@@ -212,3 +213,42 @@ def read(path): return [(torch.ones(6),)]
     monkeypatch.setattr(trained, "read_model_file", lambda _: file)  # as in a state directory
     make_program(HEAD + source + "def data(): raise FileNotFoundError")
     assert torch.tensor(predictions_of(rounds, "/anything")).allclose(torch.tensor(expected))
+
+
+WORDS = """
+def words():
+    with open(TABLE) as file: return sorted(set(file.read().split()))
+plain_data = data
+def data():
+    {fill}
+    train, held_out = plain_data()
+    return [(row * len(words()), label) for row, label in train], held_out
+def predict(model, batch): return batch
+def read(path): return [{lookup}]
+"""
+VOCABULARIES = {
+    "dict": ("IDS = {}", "IDS.update(zip(words(), range(9)))", "IDS.get('dog', -1)"),
+    "global": ("DOG = -1", "global DOG; DOG = words().index('dog')", "DOG"),
+    "class": ("class Ids: dog = -1", "Ids.dog = words().index('dog')", "Ids.dog"),
+}
+
+
+@pytest.mark.parametrize("kind", VOCABULARIES)
+@pytest.mark.parametrize("text", ["ant cat dog", None], ids=["changed", "missing"])
+def test_predict_refuses_another_vocabulary(
+    make_program: MakeProgram, tmp_path: Path, kind: str, text: str | None
+) -> None:
+    (table := tmp_path / "table.txt").write_text("cat dog")
+    start, fill, lookup = VOCABULARIES[kind]
+    source = f"{TINY}\nTABLE = {str(table)!r}\n{start}{WORDS.format(fill=fill, lookup=lookup)}"
+    rounds = Rounds(spec_of(make_program(source)))
+    job = TrainedProgram(rounds.spec, rounds.state, rounds.number)
+    assert [list(part) for part in program_prediction.predict(job, ["/anything"])] == [[1]]
+
+    table.unlink()
+    if text is not None:
+        table.write_text(text)
+
+    with pytest.raises(DataSetError, match=r"vocabulary or class list .* would not be the job's"):
+        next(program_prediction.predict(job, ["/anything"]))
+    assert list(job.state_dict()) == list(rounds.arrays())

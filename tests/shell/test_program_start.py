@@ -129,7 +129,7 @@ def test_check_and_train_name_files_that_are_not_sent_with_the_job(on: Run, tmp_
 
 
 @pytest.mark.slow
-def test_changed_data_is_refused_by_resume_and_not_needed_by_export_or_predict(
+def test_resume_and_predict_refuse_changed_data_and_only_resume_needs_it(
     on: Run, tmp_path: Path
 ) -> None:
     path, rows = from_files(tmp_path, f"{tmp_path}/rows/*.npy"), tmp_path / "rows" / "first.npy"
@@ -143,13 +143,14 @@ def test_changed_data_is_refused_by_resume_and_not_needed_by_export_or_predict(
         "has different samples, or a different order, on this machine"
         in on("a", "resume", "--epochs", 3, code=6).err
     )
+    assert "would not be the job's" in on("a", "predict", new, code=6).err
     rows.unlink()
     rows.parent.rmdir()
     assert "this machine has no directory" in on("a", "resume", "--epochs", 3, code=6).err
     assert on("a", "export", "-o", tmp_path / "model.npz").err == ""
     after = on("a", "predict", new, "--json")
     assert json.loads(after.out)["predictions"] == pytest.approx(before)
-    assert "may not be the job's" in after.err
+    assert after.err == "", "the program's global variables are constants"
 
 
 @pytest.mark.slow

@@ -103,7 +103,8 @@ def check(
     """Validate a program or a data file, and show how greedw reads it.
 
     Your own program is started as by greedw train, and runs one round on this machine. The result
-    shows what would be sent, the memory and time needed, and any problems.
+    shows what would be sent, the memory and time needed, and any problems. Your files stay
+    unchanged.
     """
     if not file.exists():
         _report_invalid(
@@ -116,7 +117,7 @@ def check(
                 chosen_state_dir(context, state_dir),
                 (arguments or (), variables or ()),
             )
-            program = PackedProgram.from_run(file, extra or (), *given, directory)
+            program = PackedProgram.from_run(file, extra or (), *given, directory, keeps_data=False)
             options = ProgramOptions(seed, batch, micro_batch, precision)
             check_program(program, options, optimizer, directory, as_json=as_json)
             return

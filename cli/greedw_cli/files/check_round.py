@@ -19,6 +19,7 @@ from greedw_daemon.worker.process.micro_batches.program_memory import (
     check_micro_batch,
     memory_headroom,
 )
+from greedw_daemon.worker.process.script_isolation import make_writes_private
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId
@@ -27,6 +28,7 @@ from greedw_p2p.limits import KIB
 from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.loading.registry import open_replica
 from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.shipping.launch import original_projects
 
 _MEASURE_S_MAX: Final = 2.0
 """Longest batch time that is measured. The time of a slower batch is extrapolated."""
@@ -42,6 +44,8 @@ def main(request: bytes) -> DryRunResult:
 
 
 def _run_round(dry_run: DryRunRequest) -> DryRunResult:
+    directory = Path(dry_run.path).parent
+    make_writes_private(original_projects(directory), [str(directory.parents[1])])
     host = ProgramHost(configured_device(), measure_headroom=memory_headroom)
     programs, options = ProgramLoader(host), dry_run.use
     data_info = programs.inspect(dry_run.path, options)

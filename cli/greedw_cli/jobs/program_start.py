@@ -23,6 +23,7 @@ from greedw_daemon.control.server import BODY_BYTES_MAX
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.limits import MIB
+from greedw_p2p.loading.script_detection import check_source
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.record import pack as pack_record
 from greedw_p2p.shipping.bundle import FILES_MAX, Bundle, collect, digest_of, pack, read_file
@@ -154,12 +155,16 @@ class PackedProgram:
         arguments: Sequence[str],
         variables: Iterable[str],
         state_dir: Path,
+        *,
+        keeps_data: bool,
     ) -> Self:
-        """Like ``of``, but first run the program in a subprocess to find what it uses."""
+        """Like ``of``, but refuse a script, and run the program first; see ``find_uses``."""
         origin, variables = Path(os.path.abspath(path)).parent, tuple(variables)
-        launch = _launch_settings(collect(path), origin, arguments, variables)
-        python = interpreter_for(origin / path.name, state_dir)
-        accesses, packages = find_uses(origin / path.name, launch, state_dir, python)
+        source, main = collect(path), origin / path.name
+        check_source(source)
+        launch = _launch_settings(source, origin, arguments, variables)
+        python = interpreter_for(main, state_dir)
+        accesses, packages = find_uses(main, launch, state_dir, python, keeps_data=keeps_data)
         program = cls.of(path, extra, arguments, variables, accesses, packages=packages)
         return replace(program, python=python)
 

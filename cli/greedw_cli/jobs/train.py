@@ -76,7 +76,9 @@ def train(
     directory = chosen_state_dir(context, state_dir)
     if str(request["kind"]).endswith(PROGRAM_SUFFIX):
         path, (words, names) = Path(str(request["kind"])), launch_lists
-        program = PackedProgram.from_run(path, extra or (), words, names, directory)
+        program = PackedProgram.from_run(
+            path, extra or (), words, names, directory, keeps_data=True
+        )
         request |= upload_program(client, program)
         if note := program.shell_note(daemon_environment(directory)):
             print_stderr(f"note: {note}")

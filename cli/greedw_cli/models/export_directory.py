@@ -21,7 +21,6 @@ from greedw_cli.models.trained_program import (
     run_request,
     trained_program_of,
 )
-from greedw_daemon.system import proc_files
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import CheckpointError
 
@@ -112,8 +111,8 @@ def main(encoded_request: bytes) -> _DirectoryResponse:
 
 
 def _write_model(request: _DirectoryRequest) -> _DirectoryResponse:
-    directory = proc_files.descriptor_path(request.descriptor)
-    trained_program_of(request).save_pretrained(directory)
+    directory = Path("/dev/fd", str(request.descriptor))  # an overlay does not resolve this link
+    trained_program_of(request, directory).save_pretrained(directory)
     arrays: list[str] = []
     for path in sorted(directory.rglob("*.safetensors")):
         file: Any = safetensors.safe_open(path, "pt")

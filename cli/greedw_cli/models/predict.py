@@ -22,7 +22,9 @@ from greedw_daemon.system.terminal_text import escape_json_controls
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.progress import JobState
+from greedw_p2p.loading.script_detection import check_source
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
+from greedw_p2p.shipping.bundle import collect
 
 
 def predict(
@@ -54,7 +56,7 @@ def predict(
         typer.Option(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
+            help="The job's id, or a prefix of it. Default: the newest job.",
         ),
     ] = None,
     model: Annotated[
@@ -129,6 +131,8 @@ def predict(
         )
         predict_and_print(export_source(model, inputs), inputs, as_json=as_json)
         return
+    if program is not None:
+        check_source(collect(program))
     directory = chosen_state_dir(context, state_dir).expanduser().absolute()
     loaded = load_checkpoint(directory, job)
     state = loaded.job

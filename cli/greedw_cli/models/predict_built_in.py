@@ -97,7 +97,9 @@ def export_source(file: Path, inputs: PredictionInputs) -> ModelSource:
     def load() -> "TrainedModel":
         from greedw_p2p.jobs.built_in.trained import model_from_arrays, read_text_labels  # noqa: PLC0415
 
-        model_labels = read_text_labels(inputs.data) if inputs.data else exported.model_labels
+        model_labels = exported.model_labels
+        if model_labels is None and inputs.data:
+            model_labels = read_text_labels(inputs.data)
         return model_from_arrays(exported.kind, exported.arrays, model_labels)
 
     name = (

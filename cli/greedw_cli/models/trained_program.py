@@ -25,11 +25,17 @@ from greedw_daemon.datasets.program_data import ProgramData, restore_stored_file
 from greedw_daemon.programs.files import ProgramFiles
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.system_calls import MFD_CLOEXEC, memfd_create
+from greedw_daemon.worker.process.script_isolation import (
+    make_writes_private,
+    refuse_visible_project,
+)
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
 from greedw_p2p.ids import ContentDigest
+from greedw_p2p.shipping.launch import original_projects
 from greedw_p2p.snapshot import Snapshot
 
 if TYPE_CHECKING:
@@ -205,8 +211,10 @@ def catch_errors(work: Callable[[], ResponseT], kind: type[ResponseT]) -> Respon
         return kind(error=f"the result cannot be written: {error.strerror}")
 
 
-def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
+def trained_program_of(request: ProgramRequest, output: Path | None = None) -> "TrainedProgram":
     """Memory-map the checkpoint that the parent command has loaded.
+
+    Once the program runs, the process's writes outside the directory ``output`` are private.
 
     Raises:
         GreedwError: the program must run, but is missing or not permitted on this machine.
@@ -235,6 +243,7 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
         except DataSetError:
             if not request.program:
                 raise
+        _protect_project(request, Path(path), output)
 
     if settings is not None and (
         not request.program or files.read_packed(settings.digest) is not None
@@ -249,3 +258,14 @@ def trained_program_of(request: ProgramRequest) -> "TrainedProgram":
         host,
         None if request.own_weights is None else Snapshot(os.dup(request.own_weights)),
     )
+
+
+def _protect_project(request: ProgramRequest, main: Path, output: Path | None) -> None:
+    """Make this process's writes private; raises DataSetError if a script's would not be."""
+    projects = original_projects(main.parent)
+    if request.program:
+        projects.append(str(path_of(request.program).parent))
+    writable = [request.state_dir] if output is None else [request.state_dir, str(output)]
+    is_complete = make_writes_private(projects, writable)
+    if not is_complete and main.name == SCRIPT_FILE and not request.program:
+        refuse_visible_project(main.parent)

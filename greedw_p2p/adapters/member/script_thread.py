@@ -54,7 +54,7 @@ class ScriptThread:
         disable_interaction()
         disable_loader_workers()
         disable_cuda_graphs()  # the set-up may already call the model
-        # A worker has a permanent overlay, but greedw export also runs scripts.
+        # Workers and commands have a permanent overlay, but other callers have none.
         with temporary_overlay(self._directory, original_projects(self._directory)):
             thread = threading.Thread(target=self._run, name="script", daemon=True)
             recipe = self._next_event(thread.start)

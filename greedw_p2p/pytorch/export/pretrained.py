@@ -48,7 +48,7 @@ def save_pretrained(
     program can recreate, such as the base model of an adapter.
 
     Raises:
-        CheckpointError: the model has no ``save_pretrained``, or trained values would be lost.
+        CheckpointError: the model has no ``save_pretrained``, or would be loaded as another one.
         ProgramError: the library fails to save or load the model.
     """
     path = _saved_path(program, model)
@@ -75,11 +75,11 @@ def save_pretrained(
         for name, tensor in _tensors(model, file).items()
         if id(tensor) not in inside
     )
-    differing = _compare(model, file, pairs) or _differing_modules(saved, loaded)
-    if differing:
-        print_warning(
-            f"results may differ from the job's: from_pretrained() does not reproduce "
-            f"{format_names(differing)}, which model() initializes randomly, converts or replaces"
+    if differing := _compare(model, file, pairs) or _differing_modules(saved, loaded):
+        raise CheckpointError(
+            f"from_pretrained() would not reproduce {format_names(differing)}, which model() "
+            "initializes randomly, changes or replaces",
+            hint=_FILE_HINT,
         )
     if path:
         print_warning(f"the directory holds only the model's submodule {path}")
@@ -147,25 +147,34 @@ def _tensors(module: Module, file: ModelFile, path: str = "") -> dict[str, Tenso
 def _compare(
     model: Module, file: ModelFile, pairs: list[tuple[str, Tensor, Tensor | None]]
 ) -> list[str]:
-    """Return the names of the tensors whose loaded counterpart differs or is missing.
+    """Return the names of the tensors whose loaded counterpart is missing, or differs.
+
+    A conversion to another dtype is no difference, because ``from_pretrained`` chooses the dtype.
 
     Raises:
-        CheckpointError: a tensor of the job's state differs by more than its dtype.
+        CheckpointError: a tensor of the job's state differs.
     """
     state = {t.name: _tensor_at(model, t.name) for t in file.tensors if t.start is not None}
     trained = {id(tensor) for tensor in state.values()}
     lost = [t.name for t in file.tensors if t.is_trained and state[t.name] is None]
     differing: list[str] = []
     for name, tensor, loaded in pairs:
-        if loaded is None or not are_same(tensor.cpu(), loaded.cpu()):
-            is_converted = loaded is not None and are_same(tensor.to(loaded), loaded)
-            (lost if id(tensor) in trained and not is_converted else differing).append(name)
+        is_trained = id(tensor) in trained
+        if loaded is None or not _are_casts(tensor.cpu(), loaded.cpu(), is_trained=is_trained):
+            (lost if is_trained else differing).append(name)
     if lost:
         raise CheckpointError(
             f"from_pretrained() would not restore the trained values of {format_names(lost)}",
             hint=f"{_FILE_HINT}; --optimizer-state adds parameters outside the model",
         )
     return differing
+
+
+def _are_casts(tensor: Tensor, loaded: Tensor, *, is_trained: bool) -> bool:
+    """A constant that the library computes again may also be more precise than the job's."""
+    if are_same(tensor.to(loaded), loaded):
+        return True
+    return not is_trained and are_same(tensor, loaded.to(tensor))
 
 
 def _differing_modules(saved: Module, loaded: Module) -> list[str]:

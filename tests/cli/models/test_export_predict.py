@@ -173,6 +173,16 @@ def test_checkpoint_without_a_vocabulary_takes_it_from_the_data(
     assert predicted_labels(greedw, *bare, "--data", moved) == expected
 
 
+def test_other_texts_do_not_replace_the_vocabulary_of_an_export(
+    table: Path, texts: Path, greedw: Run, tmp_path: Path
+) -> None:
+    other, model = tmp_path / "other.tsv", tmp_path / "model.npz"
+    other.write_text(table.with_name("moved.tsv").read_text().replace("bill", "work"))
+    assert greedw("export", "-o", model, "--state-dir", texts).code == 0
+    inputs = "--model", model, "--text", TEXTS[0], "--text", TEXTS[1]
+    assert predicted_labels(greedw, *inputs, "--data", other) == predicted_labels(greedw, *inputs)
+
+
 def seven(directory: Path) -> Path:
     """Draw a realistic digit: large, off-center, and in color on white."""
     digit = load_digits("").held_out

@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from greedw_p2p import record
 from greedw_p2p.shipping.bundle import Bundle, pack, write
+from greedw_p2p.shipping.file_layout import LAYOUT_FILE, FileLayout, encoded
+from tests.support.landlock import HIDE_LANDLOCK, needs_landlock
 
 MEMBER = """
 from pathlib import Path
@@ -230,15 +233,37 @@ def test_traceback_of_a_file_error_ends_in_the_script(run):
     assert run(MEMBER, code).stdout == 'open("missing")\n'
 
 
+@needs_landlock
 def test_kernel_denies_a_members_other_writes(run, out):
-    probe = "from greedw_daemon.system.write_limits import limit_writes; print(limit_writes([]))"
-    if run("", probe).stdout != "True\n":
-        pytest.skip("the kernel has no Landlock")
     before = contents(out)
 
     code = "import os, sys; os.system(f'cd {sys.argv[1]}; : > log.txt'); "
     run(MEMBER, code + "os.system(f'find {sys.argv[1]} -delete')", out)
 
+    assert contents(out) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_visible", [True, False])
+def test_member_without_landlock_refuses_a_project_that_it_sees(run, out, tmp_path, is_visible):
+    project = {str(out if is_visible else tmp_path / "elsewhere"): os.curdir}
+    layout = FileLayout(encoded(project), spellings=encoded(project))
+    (tmp_path / "state/programs/1/files" / LAYOUT_FILE).write_bytes(record.pack(layout))
+    before = contents(out)
+    code = f"""
+        import os, sys
+        from greedw_p2p.program_errors import AdmissionError
+        try:
+            exec({MEMBER!r})
+            os.system(f"cd {{sys.argv[1]}} && : > log.txt")
+            print("admitted")
+        except AdmissionError as error:
+            print(error)
+    """
+
+    answer = run(HIDE_LANDLOCK, code, *project).stdout
+
+    assert ("has no Landlock" if is_visible else "admitted") in answer
     assert contents(out) == before
 
 

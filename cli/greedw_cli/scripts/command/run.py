@@ -118,7 +118,7 @@ def run(
             rich_help_panel=SHARED_TRAINING_PANEL,
             help=(
                 "Train with a warning if a machine's first weights, loss or gradient differ from "
-                "the script's own."
+                "the script's own. Also use machines that see the project and lack Landlock."
             ),
         ),
     ] = False,

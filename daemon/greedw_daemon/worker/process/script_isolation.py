@@ -1,7 +1,8 @@
-"""Keeps a script in a worker from changing the user's files, and from seeing earlier workers'.
+"""Keeps a user's code in a worker or a command from changing the user's files.
 
-An overlay lets the script's writes succeed. Landlock denies those that bypass the overlay, as
-native code and subprocesses can.
+An overlay lets its writes succeed. Landlock denies those that bypass the overlay, as native code
+and subprocesses can. Without Landlock, a script is not repeated where its project is visible.
+A worker's script also does not see the files of earlier workers.
 """
 
 import fcntl
@@ -11,7 +12,7 @@ import shutil
 import site
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -20,13 +21,15 @@ from greedw_daemon.system.gpus import load_cuda_module
 from greedw_daemon.system.patch_table import publish_patches
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.process.child_processes import clean_up_at_exit
-from greedw_p2p import patches
-from greedw_p2p.errors import DataSetError
+from greedw_p2p import patches, record
+from greedw_p2p.description.program_settings import SCRIPT_FILE
+from greedw_p2p.errors import DataSetError, MalformedMessageError
 from greedw_p2p.interception import overlay_policy
 from greedw_p2p.interception.caches import cache_directories
 from greedw_p2p.interception.overlay import Overlay, RealChanges
+from greedw_p2p.program_errors import AdmissionError
 from greedw_p2p.shipping.bundle import unpack
-from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.shipping.file_layout import FileLayout, decoded, is_within
 from greedw_p2p.shipping.hosted_scripts import copy_root
 from greedw_p2p.shipping.launch import LaunchSettings, original_projects
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
@@ -48,38 +51,93 @@ def isolate_script(directory: Path) -> None:
     """Prepare this process, for the rest of its life, for the script in a program's directory.
 
     Raises:
+        AdmissionError: the script's native code could change its original project.
         DataSetError: the state directory or the temporary directory cannot be written.
     """
     launch, overlays = LaunchSettings.read(directory), directory.with_name(_OVERLAYS)
-    projects = list(map(os.path.realpath, original_projects(directory)))
+    projects = original_projects(directory)
     publish_patches()
-    load_cuda_module()
     keep_own_gpu()
     os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
     try:
         _discard_earlier_outputs(directory, overlays)
-        private = tempfile.mkdtemp(dir=overlays)
+    except OSError as error:
+        raise _preparation_error(error) from error
+    is_complete = make_writes_private(projects, [str(directory.parents[2])], overlays)
+    if launch.credential_names and "HF_TOKEN" in os.environ:
+        # huggingface_hub.login() would save the token in the cache, over that of the owner.
+        os.environ["HF_TOKEN_PATH"] = os.path.join(tempfile.gettempdir(), "token")
+    if not is_complete:
+        refuse_visible_project(directory)
+
+
+def make_writes_private(
+    projects: Sequence[str], writable: Sequence[str], parent: Path | None = None
+) -> bool:
+    """Discard this process's changes outside ``writable`` and the caches when it ends.
+
+    They are stored below ``parent``, or else in the temporary directory.
+
+    Returns:
+        Whether Landlock denies all other changes to this thread and to those that it starts.
+
+    Raises:
+        DataSetError: the directories for the changes cannot be created.
+    """
+    projects = list(map(os.path.realpath, projects))
+    copies = [root for root in map(copy_root, projects) if root]
+    load_cuda_module()
+    try:
+        private = tempfile.mkdtemp(prefix="greedw-", dir=parent)
         # Not in the state directory, because the path of a Unix socket has at most 107 bytes.
         temporary = tempfile.mkdtemp(prefix="greedw-")
         _cleaners.append(clean_up_at_exit(private, temporary))
-        state_dir = str(directory.parents[2])
         _create_caches(projects)
-        writable = [state_dir, temporary, *SYSTEM_DIRECTORIES, *_package_directories(projects)]
-        copies = [root for root in map(copy_root, projects) if root]
-        rules = overlay_policy.member_rules([*projects, *copies], writable)
+        real = [*writable, temporary, *SYSTEM_DIRECTORIES, *_package_directories(projects)]
+        rules = overlay_policy.member_rules([*projects, *copies], real)
         overlay = Overlay(private, rules)
     except OSError as error:
-        raise DataSetError(
-            f"the directories for the script's outputs cannot be prepared: {error}",
-            hint="free up space, or set TMPDIR where greedwd is started",
-        ) from error
+        raise _preparation_error(error) from error
     os.environ["TMPDIR"] = tempfile.tempdir = temporary
-    if launch.credential_names and "HF_TOKEN" in os.environ:
-        # huggingface_hub.login() would save the token in the cache, over that of the owner.
-        os.environ["HF_TOKEN_PATH"] = os.path.join(temporary, "token")
-    allowed = [path for path, rule in rules.items() if rule is not RealChanges.NONE]
-    limit_writes(one for path in allowed for one in _without_copies(path, copies))
+    allowed = [private, *(path for path, rule in rules.items() if rule is not RealChanges.NONE)]
+    is_limited = limit_writes(one for path in allowed for one in _without_copies(path, copies))
+    if not is_limited:
+        sys.dont_write_bytecode = True  # imports bypass the overlay
     overlay_policy.activate(overlay)
+    return is_limited
+
+
+def refuse_visible_project(directory: Path) -> None:
+    """Raise AdmissionError if this machine, which lacks Landlock, has a script's project."""
+    layout = FileLayout.read(directory)
+    projects = map(layout.path_of, decoded(layout.spellings).values())
+    visible = next(filter(os.path.isdir, projects), "")
+    if visible and not _ignores_checks(directory):
+        raise AdmissionError(
+            f"this machine has no Landlock, so a repetition of the script's set-up could change "
+            f"the files in {visible}",
+            hint=(
+                "use Linux 5.19 or newer, with Landlock enabled and allowed in containers; or "
+                "accept that with: greedw run --ignore-checks"
+            ),
+        )
+
+
+def _ignores_checks(directory: Path) -> bool:
+    # Imported late, because it loads PyTorch.
+    from greedw_p2p.adapters.recipes.recipe_summary import ScriptLaunch  # noqa: PLC0415
+
+    with suppress(OSError, MalformedMessageError):
+        launch = record.unpack((directory / SCRIPT_FILE).read_bytes(), ScriptLaunch)
+        return launch.recipe_summary.ignores_checks
+    return False
+
+
+def _preparation_error(error: OSError) -> DataSetError:
+    return DataSetError(
+        f"the directories for the script's outputs cannot be prepared: {error}",
+        hint="free up space, or set TMPDIR where greedwd is started",
+    )
 
 
 def gpu_variables(environment: Mapping[str, str]) -> dict[str, str]:
