@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from greedw_cli.models.checkpoint_choice import outdated_warnings
+from greedw_cli.models.checkpoint_choice import outdated_reasons, unfinished_warnings
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.history.job_history import JobHistoryStore, stored_status_entries
 from greedw_p2p.description.progress import JobPhase
@@ -53,18 +53,19 @@ def test_newest_version_of_a_run_wins(tmp_path, version, state):
 
 
 @pytest.mark.parametrize(
-    ("jobs", "is_named", "expected"),
+    ("jobs", "find", "expected"),
     [
-        ([], True, "has not seen the end of a"),
-        ([("a", "interrupted", 4)], True, "has not seen the end of a"),
-        ([("a", "finished", 100)], True, "from round 4, but a is finished at round 100"),
-        ([("a", "stopped", 4), ("b", "finished", 9)], False, "using the older job a"),
-        ([("a", "stopped", 4), ("b", "finished", 9)], True, None),
-        ([("a", "stopped", 4), ("b", "queued", 0)], False, None),
+        ([], unfinished_warnings, "has not seen the end of a"),
+        ([("a", "interrupted", 9)], unfinished_warnings, "has not seen the end of a"),
+        ([("a", "interrupted", 9)], outdated_reasons, None),
+        ([("a", "running", 9)], unfinished_warnings, "from round 4, but a is running at round 9"),
+        ([("a", "running", 9)], outdated_reasons, None),
+        ([("a", "finished", 100)], outdated_reasons, "round 4, but a is finished at round 100"),
+        ([("a", "stopped", 4), ("b", "finished", 9)], outdated_reasons, None),
     ],
 )
-def test_export_warns_of_weights_that_may_be_old(jobs, is_named, expected):
+def test_export_tells_of_weights_that_may_be_old(jobs, find, expected):
     entries = [{"id": j, "state": state, "round": n, "kind": "program"} for j, state, n in jobs]
     saved = record("a", phase=JobPhase.RUNNING).state
-    found = outdated_warnings(saved, [job_with(**entry) for entry in entries], is_named=is_named)
+    found = find(saved, [job_with(**entry) for entry in entries])
     assert [expected in text for text in found] == [True] * bool(expected)

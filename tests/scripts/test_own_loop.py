@@ -174,7 +174,8 @@ def test_queued_job_outlasts_its_script_which_then_takes_its_steps_back(home):
     assert "warning" not in errors
     home.check_export(output="later")
     shutil.rmtree(home.desk.state_dir / "weights")
-    assert "the script has reached step 320" in home.greedw("export", "-o", "older.pt").err
+    refused = home.greedw("export", "-o", "older.pt")
+    assert (refused.code, "the script has reached step 320" in refused.err) == (1, True)
 
 
 @pytest.mark.parametrize("is_installed_first", [False, True])

@@ -112,7 +112,7 @@ def test_provisional_result_is_usable_immediately_and_equals_the_final_result(
     assert metrics_of(first, job) == list(range(1, ROUNDS + 1))
 
 
-def test_export_on_a_follower_warns_that_it_uses_an_older_job(three, arguments, greedw, tmp_path):
+def test_export_on_a_follower_takes_an_older_job_only_by_name(three, arguments, greedw, tmp_path):
     other = three.daemons["b"]
     older, _ = train_provisionally(three, greedw, *arguments)
     limit(three, 0)
@@ -123,8 +123,9 @@ def test_export_on_a_follower_warns_that_it_uses_an_older_job(three, arguments, 
     three.wait_for(lambda: job.at(other), WAIT_S, "b to list the job")
     export = "export", "-o", tmp_path / "model.npz", "--state-dir", other.state_dir
     answer = greedw(*export)
-    assert (answer.code, older.id in answer.out) == (0, True)
-    assert f"older job {older.id}: {job.id} is still running" in " ".join(answer.err.split())
+    assert (answer.code, (tmp_path / "model.npz").exists()) == (1, False)
+    assert f"the newer job {job.id} is " in answer.err
+    assert f"greedw export {older.id}" in " ".join(answer.err.split())
     assert greedw(*export, older.id).err == ""
 
 

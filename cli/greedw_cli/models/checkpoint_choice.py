@@ -1,7 +1,11 @@
-"""Select and load the checkpoint that ``export`` and ``predict`` use."""
+"""Select and load the checkpoint that ``export`` and ``predict`` use.
+
+Without a job's id, they take the newest job or run, and fail if newer weights than those on this
+machine may exist. With an id, they take what this machine has, with a warning.
+"""
 
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import dropwhile
 from pathlib import Path
@@ -14,6 +18,7 @@ from greedw_cli.models.own_trainings import (
     newest_training,
     open_weights,
     own_trainings,
+    run_times,
 )
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control import calls
@@ -32,6 +37,7 @@ from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.snapshot import Snapshot
 
 _CALL_TIMEOUT_S: Final = 2.0
+_ELSEWHERE: Final = "run this command on a machine that took part until the end"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +59,13 @@ class LoadedCheckpoint:
 
 
 def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
-    """Load the newest intact checkpoint of ``job``, or of any job if ``job`` is None.
+    """Load the newest intact checkpoint of ``job``, or of the newest job if that is None.
 
     For a run whose script has computed the last steps, load the weights that it has stored.
 
     Raises:
-        DaemonError: there is no checkpoint, or the job id is ambiguous.
+        DaemonError: there is no checkpoint, the job id is ambiguous, or an unnamed job's
+            weights are outdated.
         CheckpointError: the checkpoint cannot be read.
     """
     damaged: dict[str, str] = {}
@@ -76,28 +83,79 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     else:
         chosen = _substitute_for(training, saved)
     if training is not None and chosen is None:
-        return _load_own_weights(directory, training, known, is_named=bool(job))
-    loaded = _load_newest(store, ResumeRequest(job=chosen or ""), damaged)
-    for reason in damaged.values():
-        print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
-    state = loaded.job
-    # A job can be finished on its solo trainer before this machine has any checkpoint of it.
-    for running in () if job else running_jobs(directory):
-        if running != state.spec.id:
-            print_stderr(
-                f"warning: using the older job {state.spec.id}: {running} is still running and "
-                f"has no checkpoint here yet; to wait for it: greedw jobs {running}"
-            )
-    warnings = list(outdated_warnings(state, known, is_named=bool(job)))
-    if (own := trainings.get(state.spec.run or "")) and not _has_overtaken(state, own):
-        remedy = own.absence or f"to use them, name the run {own.run}"
-        warnings.append(
-            f"these weights are from step {state.spec.steps_before(state.next_round):,}, but the "
-            f"script has reached step {own.step:,} and has newer ones; {remedy}"
-        )
-    for warning in warnings or uncommitted_warnings(directory, state):
+        loaded = _load_own_weights(directory, training)
+        outdated, remarks = [], []
+    else:
+        loaded = _load_newest(store, ResumeRequest(job=chosen or ""), damaged)
+        for reason in damaged.values():
+            print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
+        outdated = list(_newer_weights(directory, loaded.job, known, trainings))
+        remarks = list(unfinished_warnings(loaded.job, known))
+    if not job:
+        newer = _newer_work(directory, loaded, known, trainings)
+        _refuse(loaded.job, [*newer, *outdated])
+    for warning in outdated or remarks:
         print_stderr(f"warning: {warning}")
     return loaded
+
+
+def _refuse(saved: JobState, reasons: Sequence[str]) -> None:
+    if reasons:
+        job = saved.spec.id
+        raise DaemonError(
+            reasons[0],
+            hint=f"to use the weights that this machine has of {job}, name it: greedw export "
+            f"{job}, or greedw predict --job {job}",
+        )
+
+
+def _newer_work(
+    directory: Path,
+    loaded: LoadedCheckpoint,
+    known: Sequence[JobStatus],
+    trainings: Mapping[str, OwnTraining],
+) -> Iterator[str]:
+    """Yield a sentence for each job or run that is newer than the loaded weights."""
+    spec = loaded.job.spec
+    if loaded.stored is None:
+        weights = trainings[spec.id].weights
+        assert weights is not None, "they have been loaded"
+        written_s = weights.written_s
+        later = [one for one in known[-1:] if one.id not in weights.earlier_jobs]
+    else:
+        written_s = loaded.stored.manifest.written_s + 1  # it is rounded down
+        later = [*_later_jobs(spec.id, known), *(one for one in known if one.state.is_busy)]
+    own = {spec.id, spec.run or spec.id}
+    for job in reversed(later):
+        if own.isdisjoint((job.id, job.run)) and not is_benchmark(job.kind):
+            remedy = _remedy(job)
+            yield f"the newer job {job.id} is {job.state}, and has no checkpoint here; {remedy}"
+    ordered = {*own, *trainings, *(job.run for job in known)}
+    for run, time_s in run_times(directory).items():
+        if run not in ordered and time_s > written_s:
+            yield f"greedw has no weights of the newer run {run}; use the files that it has saved"
+
+
+def _newer_weights(
+    directory: Path,
+    saved: JobState,
+    known: Sequence[JobStatus],
+    trainings: Mapping[str, OwnTraining],
+) -> Iterator[str]:
+    """Yield a sentence for each sign that a job's or its run's last weights are elsewhere."""
+    yield from outdated_reasons(saved, known)
+    for job in known:
+        # That machine's command returns before this one learns of the job's end.
+        trainer = job.mode.solo_trainer if job.mode and job.id == saved.spec.id else ""
+        if trainer and job.state.is_busy and trainer != _machine_name(directory):
+            yield f"{trainer} trains {job.id} alone, and has newer weights; {_remedy(job)}"
+    if (own := trainings.get(saved.spec.run or "")) and not _has_overtaken(saved, own):
+        remedy = own.absence or f"to use them, name the run {own.run}"
+        yield (
+            f"these weights are from step {saved.spec.steps_before(saved.next_round):,}, but the "
+            f"script has reached step {own.step:,} and has newer ones; {remedy}"
+        )
+    yield from uncommitted_warnings(directory, saved)
 
 
 def _substitute_for(training: OwnTraining, saved: Sequence[JobState]) -> str | None:
@@ -114,9 +172,7 @@ def _has_overtaken(job: JobState, training: OwnTraining) -> bool:
     return is_continued and job.spec.steps_before(job.next_round) > training.step
 
 
-def _load_own_weights(
-    directory: Path, training: OwnTraining, known: Sequence[JobStatus], *, is_named: bool
-) -> LoadedCheckpoint:
+def _load_own_weights(directory: Path, training: OwnTraining) -> LoadedCheckpoint:
     run, weights = training.run, training.weights
     if weights is None or weights.error:
         raise DaemonError(
@@ -130,10 +186,6 @@ def _load_own_weights(
             f"warning: the script of {run} has left its training after step {training.step:,}. If "
             "it was interrupted, these weights may include a part of the next step"
         )
-    for later in () if is_named else known[-1:]:
-        is_other = later.id not in weights.earlier_jobs and later.run != run
-        if is_other and (later.round or later.state.is_busy) and not is_benchmark(later.kind):
-            print_stderr(f"warning: using the older run {run}: {later.id} has no checkpoint here")
     return LoadedCheckpoint(None, weights.job, bytearray(), None, snapshot)
 
 
@@ -142,11 +194,11 @@ def uncommitted_warnings(directory: Path, saved: JobState) -> Iterator[str]:
     if (run := saved.spec.run) is None:
         return
     records = [record for _, record in RunDirectory.all(directory) if record.id == run]
-    if any(one.own_steps for one in records):  # ``load_checkpoint`` tells of these steps
+    if any(one.own_steps for one in records):  # ``_newer_weights`` tells of these steps
         return
     released = ScriptFiles(directory, run).released_step()
     if saved.spec.result_number(saved.spec.rounds) < released < ALL_STEPS:
-        return  # the steps are those of a later job, of which ``outdated_warnings`` tells
+        return  # the steps are those of a later job, of which ``outdated_reasons`` tells
     released_step = released - saved.spec.result_offset if released < ALL_STEPS else 0
     seen = max([released_step, *(one.resume_step for one in records)])
     if seen > (step := saved.spec.steps_before(saved.next_round)):
@@ -165,34 +217,57 @@ def _resolve(given: str, known: Sequence[JobStatus], stored: Collection[str]) ->
     return given
 
 
-def outdated_warnings(
-    saved: JobState, jobs: Sequence[JobStatus], *, is_named: bool
-) -> Iterator[str]:
-    """Yield the reasons for which a checkpoint may not have the weights that the user expects.
+def outdated_reasons(saved: JobState, jobs: Sequence[JobStatus]) -> Iterator[str]:
+    """Yield the reasons why a checkpoint is not the result of its job or run.
 
-    ``jobs`` are status entries, oldest first. ``is_named`` means that the user chose the job.
+    ``jobs`` are status entries, oldest first.
     """
+    job = saved.spec.id
+    for known in (one for one in jobs if one.id == job and one.newest_round > saved.next_round):
+        has_ended = known.state.has_ended and known.state is not JobStage.INTERRUPTED
+        if has_ended or known.newest_round == known.rounds:
+            yield _lag(saved, known)
+    continued = (one for one in _later_jobs(job, jobs) if one.run and one.run == saved.spec.run)
+    if same_run := [one for one in continued if one.round]:
+        yield f"the run of {job} has continued in the job {same_run[-1].id}, with newer weights"
+
+
+def unfinished_warnings(saved: JobState, jobs: Sequence[JobStatus]) -> Iterator[str]:
+    """Yield a warning if a checkpoint is from a job that may still be training."""
     job, rounds = saved.spec.id, saved.next_round
-    later = dropwhile(lambda one: one.id != job, jobs)
-    known = next(later, None)
-    elsewhere = "run this command on a machine that took part until the end"
+    known = next((one for one in jobs if one.id == job), None)
     if known is None or known.state in {JobStage.INTERRUPTED, JobStage.WAITING}:
         if saved.phase is JobPhase.RUNNING and rounds < saved.spec.rounds:
             yield (
                 f"these weights are from round {rounds:,} of {saved.spec.rounds:,}, and this "
                 f"machine has not seen the end of {job}; other machines may have newer ones"
             )
-    elif known.round > rounds:
-        advice = f"to wait for it: greedw jobs {job}" if known.state.is_busy else elsewhere
-        yield (
-            f"these weights are from round {rounds:,}, but {job} is {known.state} at round "
-            f"{known.round:,}; {advice}"
-        )
-    trained = [one for one in later if one.round and not is_benchmark(one.kind)]
-    if same_run := [one for one in trained if one.run and one.run == saved.spec.run]:
-        yield f"the run of {job} has continued in the job {same_run[-1].id}, with newer weights"
-    elif not is_named and trained and not trained[-1].state.is_busy:
-        yield f"using the older job {job}: {trained[-1].id} has no checkpoint here; {elsewhere}"
+    elif known.newest_round > rounds:
+        yield _lag(saved, known)
+
+
+def _lag(saved: JobState, job: JobStatus) -> str:
+    return (
+        f"these weights are from round {saved.next_round:,}, but {job.id} is {job.state} at round "
+        f"{job.newest_round:,}; {_remedy(job)}"
+    )
+
+
+def _remedy(job: JobStatus) -> str:
+    if not job.state.has_ended:
+        return f"to wait for it: greedw jobs {job.id}"
+    return _ELSEWHERE if job.round > job.first_round else "it has computed no round"
+
+
+def _later_jobs(job: str, jobs: Sequence[JobStatus]) -> list[JobStatus]:
+    return list(dropwhile(lambda one: one.id != job, jobs))[1:]
+
+
+def _machine_name(directory: Path) -> str:
+    try:
+        return ControlClient(directory, _CALL_TIMEOUT_S, starting_s=0).send(calls.GetStatus()).name
+    except DaemonError:
+        return ""
 
 
 def _known_jobs(directory: Path) -> Sequence[JobStatus]:

@@ -49,7 +49,7 @@ def export(
         typer.Argument(
             metavar="JOB",
             show_default=False,
-            help="The job's id, or a prefix of it. Default: the job of the newest checkpoint.",
+            help="The job's id, or a prefix of it. Default: the newest job.",
         ),
     ] = None,
     *,

@@ -10,6 +10,7 @@ from greedw_daemon.checkpoints.own_weights import OwnWeightFiles, OwnWeights, li
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.cluster.state_dir import read_history
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.whole_runs.directories import sent_record_path, sent_run_ids
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.log.history import UNCOUNTED_STEPS, OwnSteps, RunState
 from greedw_p2p.snapshot import Snapshot
@@ -77,6 +78,20 @@ def own_trainings(state_dir: Path) -> dict[str, OwnTraining]:
             known, step=weights.job.next_round, time_s=weights.written_s, weights=weights
         )
     return found
+
+
+def run_times(state_dir: Path) -> dict[str, float]:
+    """Return the Unix time of the last change of each run, whatever its kind."""
+    times: dict[str, float] = {}
+    with suppress(StateDirError):
+        if (history := read_history(state_dir)) is not None:
+            times = {run.id: run.version / 1e3 for run in history.runs}
+    records = {run: sent_record_path(state_dir, run) for run in sent_run_ids(state_dir)}
+    records |= {record.id: one.path / "record" for one, record in RunDirectory.all(state_dir)}
+    for run, path in records.items():
+        with suppress(OSError):  # it is being deleted
+            times[run] = path.stat().st_mtime
+    return times
 
 
 def _step_of(own: OwnSteps | None, state: RunState) -> int | None:
