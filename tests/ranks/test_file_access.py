@@ -9,7 +9,7 @@ import pytest
 from greedw_daemon.rank_process.files.access import Access
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.shipping.file_layout import FileLayout
-from tests.support.ranks.shared_disk import packed, write
+from tests.support.ranks.shared_disk import failure_text, packed, write
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user
 
@@ -138,8 +138,8 @@ def test_second_run_reads_its_hidden_cache_or_gets_the_remedy(run, user):
     write(user / "results/old", "private")
     write(".git/HEAD", "private")
     hidden, outside = run(source, "train.py", "again").messages
-    assert hidden.text.startswith(f"warning: rank 1 cannot read {Path.cwd()}/.index/built")
-    assert outside.text.startswith(f"warning: rank 1 cannot read {user}/results")
+    assert failure_text(hidden).startswith(f"rank 1 cannot read {Path.cwd()}/.index/built")
+    assert failure_text(outside).startswith(f"rank 1 cannot read {user}/results")
     assert run(source, "train.py", "given", extra=(b".index",)).messages == []
 
 
@@ -154,8 +154,8 @@ def test_remedy_for_a_file_outside_the_project_helps(run, user, monkeypatch):
             assert read(name) == "text" if sys.argv[1:] else error_of(read, name)
         barrier()
     """
-    (warning,) = run(source).messages
-    assert warning.text.endswith(f"--with {names[0]}")
+    (failure,) = run(source).messages
+    assert failure.text.endswith(f"--with {names[0]}")
     run(source, "train.py", "given", extra=tuple(map(os.fsencode, names)))
 
 
@@ -251,7 +251,7 @@ def test_ignored_directory_is_listed_in_full_and_only_read_files_are_sent(run):
 
 
 @pytest.mark.slow
-def test_rank_that_skips_a_withheld_sample_causes_a_warning_whose_advice_works(run):
+def test_rank_that_skips_a_withheld_sample_ends_the_run_with_advice_that_works(run):
     for number in range(5):
         write(f"data/{number}.json", f'{{"key": "clip_0000{number}"}}')
     write("data/3.json", "hf_" + "a" * 34)
@@ -260,7 +260,7 @@ def test_rank_that_skips_a_withheld_sample_causes_a_warning_whose_advice_works(r
         assert sum(map(bool, errors)) == rank * int(sys.argv[1])
         barrier()
     """
-    (warning,) = run(source, "train.py", "1").messages
-    assert warning.text.startswith("warning: rank 1 cannot read")
-    assert "--with data/3.json." in warning.text
+    (failure,) = run(source, "train.py", "1").messages
+    assert failure_text(failure).startswith("rank 1 cannot read")
+    assert "--with data/3.json." in failure.text
     assert run(source, "train.py", "0", extra=(b"data/3.json",)).messages == []

@@ -143,6 +143,49 @@ def test_reader_of_a_conflicting_file_ends_the_run(run, name, reader):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", CONFLICTS)
+def test_run_fails_if_a_file_lacks_a_ranks_part_although_nobody_reads_it(run, name):
+    problem = run(f"{IN_ORDER}\n    {CONFLICTS[name][0]}\n    barrier()").problem
+    if name in {"offsets", "memmap", "SQLite"}:
+        assert "lacks the changes of another rank, which are in result" in problem
+    else:  # one disk would also keep only one of the versions
+        assert problem == ""
+
+
+@pytest.mark.slow
+def test_file_ends_with_its_last_version(run):
+    write("earlier", "old")
+    source = """
+        for writer in range(2):
+            if rank == writer:
+                for name in ("scores", "partial"):
+                    write(name, (read(name) if rank else "") + str(rank))
+            barrier()
+        rank and write("earlier", "new")
+        rank or os.rename("partial", "final")
+        barrier()
+    """
+    assert run(source).problem == ""
+    found = [Path(name).read_text() for name in ("scores", "final", "earlier", "earlier.old")]
+    assert found == ["01", "01", "new", "old"]
+
+
+@pytest.mark.slow
+def test_logs_that_several_ranks_open_do_not_fail_the_run(run):
+    source = """
+        for opener in range(2):
+            if rank == opener:
+                logs = [open("a.log", "w", buffering=1), open("b.log", "wa"[rank], buffering=1)]
+            barrier()
+        for step in range(3):
+            for log in logs:
+                print(rank, step, file=log)
+            barrier()
+    """
+    assert run(source).problem == ""
+
+
+@pytest.mark.slow
 def test_open_mapping_gets_changes_in_turn_and_ends_the_run_after_a_conflict(run):
     source = """
         import numpy
@@ -250,7 +293,7 @@ def test_listings_omit_copies_and_backups_and_their_directory_can_be_removed(run
         rank or shutil.rmtree("out")
     """
     assert run(source).messages == []
-    assert sorted(os.listdir("features")) == ["a", "b", "b.rank1", "part1", "part1.old"]
+    assert sorted(os.listdir("features")) == ["a", "b", "b.old", "part1", "part1.old"]
     assert not os.path.exists("out")
 
 
@@ -307,7 +350,8 @@ def test_later_runs_omit_the_copies_and_backups_but_not_other_files_with_such_na
     for word in ("first", "second"):
         run(source, "train.py", word)
         assert len(os.listdir("data")) == 7
-        assert Path("data/shared.rank1").read_text() == word
+        assert Path("data/shared").read_text() == word
+        assert Path("data/shared.old").read_text() == "old"
         assert Path("data/part1.old").read_text() == "old"
     run(source, "train.py", "read")
     assert not os.path.exists("data")

@@ -25,7 +25,7 @@ from greedw_daemon.rank_process.files.transfers import Content, Origin
 from greedw_p2p.disk_limit import publish_limit
 from greedw_p2p.record import unpack
 from greedw_p2p.shipping.file_layout import FileLayout
-from tests.support.ranks.shared_disk import HIDING, packed, write
+from tests.support.ranks.shared_disk import HIDING, failure_text, packed, write
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user
 
@@ -124,22 +124,25 @@ WRITING = """
 
 
 @pytest.mark.slow
-def test_outputs_are_collected_without_overwriting_also_in_a_second_run(run):
+def test_outputs_are_collected_without_losing_a_file_also_in_a_second_run(run):
     originals = {"notes.txt": "mine", "old/model.pt": "kept", "data/large": "x" * 2_000_000}
     originals["data/long"] = "y" * 2_000_000
     for name, content in originals.items():
         write(name, content)
     for word in ("first", "again"):
         result = run(WRITING, "train.py", word, ranks=3, statuses=[0, 0, -signal.SIGKILL])
-        assert {name: Path(name).read_text() for name in originals} == originals
+        kept = {name: name if name.startswith("old") else f"{name}.old" for name in originals}
+        assert {name: Path(kept[name]).read_text() for name in originals} == originals
         own = {f"{name}{rank}" for name in ("shard", "last") for rank in range(3)}
         assert set(os.listdir("out")) == {*own, "equal", "log", "log.rank1", "log.rank2"}
         assert Path("out/shard2").read_text().startswith(f"{word} 2 2")
-        assert Path("notes.txt.rank1").read_text() == word
+        assert Path("notes.txt").read_text() == word
+        assert Path("data/large").read_text().startswith("changedx")
         assert Path("out/log").read_text() == "0\n" * 3
         assert Path("out/log.rank2").read_text().endswith("2\n" * 3)
-        copies, removals = result.notes
-        assert "large.rank1" in copies
+        copies, *backups, removals = result.notes
+        assert ("log.rank1" in copies, result.problem) == (True, "")
+        assert ["large.old" in note for note in backups] == [True] * (word == "first")
         assert "old/model.pt" in removals
 
 
@@ -183,7 +186,7 @@ def test_refused_paths_give_errors_with_a_remedy(run, user):
         barrier()
     """
     refusal, notice = run(source, extra=(b".sent", bytes(user / "added"))).messages
-    assert refusal.text.startswith(f"warning: rank 1 cannot read {user}/other/file: ranks share")
+    assert failure_text(refusal).startswith(f"rank 1 cannot read {user}/other/file: ranks share")
     assert ".envrc" in notice.text
     assert not os.path.exists(".envrc")
 
@@ -251,8 +254,8 @@ def test_slow_rank_0_and_the_others_find_the_same_checkpoint(run, user):
         barrier(os.path.exists("{user}/elsewhere/last.pt"))
         assert not rank or not os.path.exists("{user}/labels/1")
     """
-    (warning,) = run(source).messages
-    assert warning.text.startswith(f"warning: rank 1 cannot read {user}/labels/1: ranks share")
+    (failure,) = run(source).messages
+    assert failure_text(failure).startswith(f"rank 1 cannot read {user}/labels/1: ranks share")
 
 
 @pytest.mark.slow
@@ -422,7 +425,7 @@ def test_home_directory_is_shared_only_as_far_as_rank_0_uses_it(run, monkeypatch
     """
     home = Path.cwd().parent
     (refusal,) = run(source, prefix=(*HIDING, home, "env", f"HOME={home}")).messages
-    assert refusal.text.startswith(f"warning: rank 1 cannot read {Path.cwd()}/letter.txt")
+    assert failure_text(refusal).startswith(f"rank 1 cannot read {Path.cwd()}/letter.txt")
 
 
 @pytest.mark.slow

@@ -405,6 +405,30 @@ def test_lost_rank_releases_its_lock_and_a_conflict_ends_the_run(start_greedw, f
     assert Path("result.rank1").read_text() == "1"
 
 
+PARTS = """
+import os, time
+
+rank = int(os.environ["RANK"])
+with open("parts", "r+b", buffering=0) as file:
+    open(f"opened-{rank}", "x").close()
+    while not os.path.exists(f"opened-{1 - rank}"):
+        time.sleep(0.05)
+    os.pwrite(file.fileno(), b"x", rank)
+"""
+
+
+@pytest.mark.slow
+def test_run_fails_if_a_file_lacks_a_part_at_its_end(run, trio):
+    Path(SCRIPT).write_text(Path(SCRIPT).read_text() + PARTS)
+    Path("parts").write_text("..")
+
+    done = run(trio, "--ranks", 2, SCRIPT, 2)
+
+    assert done.code == 1, done
+    assert "parts lacks the changes of another rank" in " ".join(done.err.split())
+    assert Path("parts").read_text() == "x."
+
+
 @pytest.mark.slow
 def test_ranks_run_on_machines_that_cannot_connect_to_each_other(start_greedw, form):
     with socket.socket() as closed:

@@ -83,6 +83,8 @@ def project():
         "os.remove('b'); os.system('sort -o b old/a')",
         "os.symlink('c', 'old/new'); write('old/new')",
         "os.link('b', 'c'); write('c')",
+        "os.system('cat b old/a > /dev/null'); write('b'); os.rename('old', 'x')",
+        "os.system('cp b c; rm b')",
         "os.mkdir('x'); write('x/a'); shutil.rmtree('x'); os.symlink('old', 'x')",
         "write('old/c'); os.rename('old', 'x'); os.symlink(os.path.abspath('x'), 'old')",
         "write('old/c'); os.rename('old', 'x'); write('old')",
@@ -184,11 +186,25 @@ def test_nothing_is_undone_if_another_process_shares_a_path(files, source):
     assert_undo_is_refused(files, source, "another process may have")
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "os.system('echo 1 >> b')",
+        "os.system('echo 1 >> c')",
+        "subprocess.run(['sed', '-i', 's/b/bb/', 'b'])",
+        "os.system('sed -i s/a/aa/ old/a'); write('old/a')",
+        "os.system('sed -i s/a/aa/ old/a'); os.rename('old', 'x')",
+    ],
+)
+def test_second_start_is_refused_if_it_would_repeat_a_programs_change(files, source):
+    assert_undo_is_refused(files, source, "a program that it has started may have changed")
+
+
 def test_other_writes_beside_those_of_the_first_start_stay(files):
-    source = "write('old/c'); os.system('echo 1 >> b'); other('touch old/d; echo 2 >> b')"
+    source = "write('old/c'); other('touch old/d; echo 2 >> b')"
     run_and_undo(files, source)
     assert sorted(os.listdir("old")) == ["a", "d", "empty"]
-    assert Path("b").read_text() == "b1\n2\n"
+    assert Path("b").read_text() == "b2\n"
 
 
 def test_existing_database_is_not_replaced(files):

@@ -167,6 +167,15 @@ def run(user, tmp_path_factory):
         assert found == (statuses or [0] * ranks), daemons.messages
         left = (one for one in directory.rglob("*") if one.is_file())
         assert {str(one.relative_to(directory)): one.read_bytes() for one in left} == files
-        return SimpleNamespace(notes=daemons.server.finish(), messages=daemons.messages)
+        notes = daemons.server.finish()
+        return SimpleNamespace(
+            notes=notes, messages=daemons.messages, problem=daemons.server.problem
+        )
 
     return start
+
+
+def failure_text(message):
+    """Return the text of a message that must end the run."""
+    assert isinstance(message, protocol.LocalFailure), message
+    return message.text

@@ -33,6 +33,7 @@ from greedw_cli.scripts.supervisor.rank_program import (
 from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_cli.waiting import WaitingClient, WaitLine
 from greedw_daemon.control import calls
+from greedw_daemon.rank_process.files.conflicts import CONFLICT_HINT
 from greedw_daemon.rank_process.files.environment import command_processes, kill_command
 from greedw_daemon.rank_process.files.server import OriginServer
 from greedw_daemon.rank_process.files.start_records import RankCommand
@@ -180,6 +181,7 @@ class _RankSupervisor:
         self._notices: set[str] = set()
         self._wait_line: Final = WaitLine()
         self._has_recommended = False
+        self._file_problem = ""
         self.rank_status = 0
         """The exit status of rank 0, unless this process has ended it."""
 
@@ -194,6 +196,8 @@ class _RankSupervisor:
             self._end_rank()
             daemon.close()
             self._wait_line.close()
+        if self._file_problem:
+            raise DaemonError(self._file_problem, hint=CONFLICT_HINT)
         seconds = time.time() - self._record.started_s
         for line in closing_lines(RankDetails.of(self._status), seconds):
             print_stderr(line)
@@ -300,6 +304,7 @@ class _RankSupervisor:
             rank.end()  # if a stop interrupts this, ``run`` continues the grace period
             self._rank = None
             rank.close()
+            self._file_problem = rank.files.problem
 
 
 def _print_exit_wait(seconds: float) -> None:

@@ -266,7 +266,7 @@ class Locator:
             self._wait_optionally(path, Use.READ)  # rank 0 must be first to use the files behind it
 
     def _require(self, path: str, use: Use) -> bool:
-        """Wait for a path that the user's machine has. Only a test may go on without it."""
+        """Wait for a path that the user's machine has. If it is withheld, the run ends."""
         reply = self._final_reply(path, use, _EXISTING_WAIT_S)
         if problem := os.fsdecode(reply.problem):
             self.withheld[path] = reply
@@ -351,10 +351,10 @@ class Locator:
         except PermissionError:  # a suspicious configuration is shared once rank 0 has read it
             if mirror.refresh(path).problem or use is Use.IMPORT or self._wait(path, None, _WAIT_S):
                 raise
-            self._provide_or_warn(path, entry, use)
+            self._provide_or_report(path, entry, use)
         return mirror.root + path
 
-    def _provide_or_warn(self, path: str, entry: OriginEntry, use: Use) -> None:
+    def _provide_or_report(self, path: str, entry: OriginEntry, use: Use) -> None:
         """A data set may skip a sample that it cannot read, so the error is not enough."""
         try:
             self._mirror.provide(path, entry, use)

@@ -221,14 +221,14 @@ class _Member:
         return Location()
 
     def _report_withheld(self) -> None:
-        """Many data sets skip a missing sample, and the user sees only rank 0's output."""
+        """End the run, because many data sets would skip a missing sample."""
         while self._locator.withheld:
             path, reply = self._locator.withheld.popitem()
             if reply.is_private not in self._reported:
                 self._reported.add(reply.is_private)
                 reason = os.fsdecode(reply.problem)
-                text = f"warning: rank {self._settings.rank} cannot read {path}: {reason}"
-                self._daemon.notify(printable(text))
+                text = f"rank {self._settings.rank} cannot read {path}: {reason}"
+                self._daemon.refuse(printable(text))
 
     def _exchange(self) -> None:
         due_s = time.monotonic() + _EXCHANGE_INTERVAL_S

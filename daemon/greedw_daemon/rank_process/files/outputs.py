@@ -2,7 +2,8 @@
 
 A change to someone else's file goes to a *copy* with the rank in its name. Readers get that copy if
 the change follows the file's last one, and otherwise there is a conflict. Two kinds of changes go
-to the file itself: appended bytes, and changes under a lock.
+to the file itself: appended bytes, and changes under a lock. At the end, a copy that readers would
+get takes the file's name. The run fails if a file still lacks changes that one disk would have.
 
 A rank's file has a *mark*: the last five digits of its modification time are a hash of the rank,
 the size and the other digits. The mark survives renaming and later runs, and any other writer
@@ -96,6 +97,11 @@ class Outputs:
         """For each path whose readers get a copy, its own signature and the copy's delivery."""
 
         self._appended: set[str] = set()
+        self._new_names: set[str] = set()
+        """The paths to which rank 0 has renamed files that may have a copy."""
+
+        self._updates: set[str] = set()
+        """The signature of each copy in which a rank has changed only a part of a file."""
 
     def start(self, scratch: Path) -> None:
         """Prepare a start or restart of the run."""
@@ -217,6 +223,8 @@ class Outputs:
         write = Write(rank, request.collectives, time.time_ns())
         if target != path:
             self.copies.setdefault(path, set()).add(target)
+            if request.base and not request.is_append:
+                self._updates.add(signature(status_of(target)))
         elif not self.conflicts.get(path):
             self._remove_copies(rank, path)
         if is_rival:
@@ -344,6 +352,7 @@ class Outputs:
             self._backups = list(map(moved, self._backups))
         for path in changed:
             self.conflicts.mark(path)
+        self._new_names = set(map(moved, self._new_names)) | set(changed)
         return changed + self.conflicts.move(old, new, self.order.collectives.ended)
 
     def forget(self, path: str) -> None:
@@ -553,6 +562,40 @@ class Outputs:
             with suppress(OSError):
                 if copy not in self.access.written and filecmp.cmp(path, copy, shallow=False):
                     os.unlink(copy)
+
+    def complete(self) -> str:
+        """Give each file its last version, and return an error if one still lacks changes."""
+        for path in tuple(self._replaced):
+            self.has_conflict(path)
+        lacking = {
+            path: copy
+            for path, conflict in self.conflicts.within(os.sep).items()
+            if os.path.exists(path) and conflict.has_different_versions()
+            for copy in conflict.writers
+            if copy != path and signature(status_of(copy)) in self._updates
+        }
+        for path in sorted({*self.copies, *self._new_names}):
+            copy = newest(self._scratch, path)
+            if copy == path or not os.path.exists(copy) or os.path.realpath(path) in lacking:
+                continue
+            try:
+                self._promote(path, copy)
+            except OSError:
+                lacking[path] = copy
+        if not lacking:
+            return ""
+        path, copy = min(lacking.items())
+        return f"{path} lacks the changes of another rank, which are in {os.path.basename(copy)}"
+
+    def _promote(self, path: str, copy: str) -> None:
+        """Let a copy replace a shared file, which gets a backup; raises OSError."""
+        self.access.check_read(path)
+        real, key = os.path.realpath(path), signature(status_of(path))
+        shutil.copymode(real, copy)
+        os.rename(real, self._backup_name(real))
+        shutil.move(copy, real)
+        self._redirect(key, "")
+        self._replaced.pop(path, None)
 
     def notes(self) -> list[str]:
         """Return notes on the files that have been stored under another name."""

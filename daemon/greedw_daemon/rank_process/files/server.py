@@ -65,6 +65,9 @@ class OriginServer:
 
     def __init__(self, layout: FileLayout, scratch: Path) -> None:
         self.has_rank_0_exited = False
+        self.problem = ""
+        """After ``finish``, the reason why the files are not those of one shared disk."""
+
         self._scratch, self._outputs = scratch.absolute(), _outputs_of(pack(layout))
         self._outputs.start(self._scratch)
         self._access, self._watcher = self._outputs.access, DirectoryWatcher()
@@ -113,6 +116,7 @@ class OriginServer:
             self._read_journal(journal)
         for path in self._outputs.copies:
             self._outputs.drop_equal_copies(path)
+        self.problem = self._outputs.complete()
         self._outputs.mark_copies()
         return [*self._outputs.notes(), *self._access.notes()]
 

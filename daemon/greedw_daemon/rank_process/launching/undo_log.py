@@ -65,6 +65,9 @@ class LoggedChange(StrEnum):
     APPENDED = auto()
     """``size`` bytes have been appended."""
 
+    PASSED = auto()
+    """A program gets a file with this version, and may change it without a record."""
+
     NAMED = auto()
     """A program's command has this name, so the program may create a file or a tree with it."""
 
@@ -146,10 +149,13 @@ class _ExpectedFiles:
         self._changed: dict[str, LoggedChange] = {}
         self._copies: dict[str, str] = {}
         self._names: set[str] = set()
+        self._passed: dict[str, PathVersion] = {}
 
     def apply(self, entry: UndoEntry) -> None:
         path = entry.path
         version = PathVersion(entry.size, entry.time_ns)
+        if entry.change in {LoggedChange.BEGUN, LoggedChange.OPENED}:
+            self._compare_passed(path, version)
         match entry.change:
             case LoggedChange.UNRECORDED | LoggedChange.MOVING:
                 if not _is_at(entry, path):
@@ -174,10 +180,15 @@ class _ExpectedFiles:
             case LoggedChange.APPENDED:
                 if earlier := self._versions.get(path):
                     self._versions[path] = PathVersion(max(earlier.size, 0) + entry.size)
+            case LoggedChange.PASSED:
+                if path not in self._changed:
+                    self._passed.setdefault(path, version)
             case LoggedChange.NAMED:
                 self._names.add(path)
 
     def compare_with_disk(self) -> None:
+        for path in tuple(self._passed):
+            self._compare_passed(path, PathVersion.of(path))
         for path in self._versions:
             self._compare(path, PathVersion.of(path))
         for path, copy in self._copies.items():
@@ -189,6 +200,10 @@ class _ExpectedFiles:
             is_from_program = path not in self._versions and os.path.basename(path) in self._names
             if change is not LoggedChange.RENAMED and is_directory(path) and not is_from_program:
                 self._compare_entries(path)
+
+    def _compare_passed(self, path: str, found: PathVersion) -> None:
+        if self._passed.pop(path, found) != found:
+            raise UndoError(f"a program that it has started may have changed {path}")
 
     def _compare_entries(self, directory: str) -> None:
         for name in sorted(set(posix.listdir(directory)) - self._names):
@@ -204,6 +219,8 @@ class _ExpectedFiles:
             raise UndoError(f"another process may have changed {path}")
 
     def _rename(self, old: str, new: str, *, is_tree: bool) -> None:
+        for path in [one for one in self._passed if is_within(one, old)]:
+            self._passed[new + path.removeprefix(old)] = self._passed.pop(path)
         self._changed.setdefault(old, LoggedChange.RENAMED)
         paths = [one for one in self._changed if is_within(one, old)] if is_tree else [old]
         for path in paths:

@@ -1,8 +1,9 @@
 """Records the changes to files by a Python process of a command, until the command's first order.
 
-Unknown programs and native libraries are not observed. A large file needs no copy if the process
-removes or overwrites it unread, because a second start does that too. One that is opened for an
-update gets none either, because most memory maps only read. Its change prevents a second start.
+Unknown programs and native libraries are not observed, but the change of a file that a program's
+command names prevents a second start. A large file needs no copy if the process removes or
+overwrites it unread, because a second start does that too. One that is opened for an update gets
+none either, because most memory maps only read. Its change prevents a second start.
 """
 
 # ruff: noqa: ANN401
@@ -30,6 +31,7 @@ from greedw_daemon.rank_process.launching.undo_log import (
     UndoEntry,
     copy_entry,
     is_directory,
+    is_file,
     mode_of,
 )
 from greedw_daemon.system.proc_files import descriptor_path, resolved_path
@@ -131,6 +133,8 @@ class UndoRecorder(FilePolicy):
                 self._read_names.add(os.path.basename(path))
                 if path in self._recorded and not mode_of(path):  # it may be the program's output
                     self._add_version(LoggedChange.BEGUN, path)
+                elif is_file(path):  # as with sed -i
+                    self._add_version(LoggedChange.PASSED, path)
                 continue
             self._note_cached_result(path)
             if operand.use is Use.MOVE:
@@ -156,7 +160,9 @@ class UndoRecorder(FilePolicy):
 
     def _before_program(self, path: str, use: Use) -> None:
         if use is Use.APPEND and path not in self._recorded:
-            return  # the program's lines stay, because they look like those of any other process
+            # The program's lines look like those of any other process, so they cannot be removed.
+            self._add_version(LoggedChange.PASSED, path)
+            return
         if use is Use.REMOVE and is_directory(path):
             with suppress(OSError):  # the program fails too
                 for name in posix.listdir(path):
