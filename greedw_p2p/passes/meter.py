@@ -13,7 +13,6 @@ that is a loss, it stops regrouping, and no round in which it has a share is dea
 """
 
 import math
-import operator
 from collections.abc import Sequence
 from statistics import median
 from typing import Final, NamedTuple
@@ -180,4 +179,4 @@ def _fit_line(times: Sequence[PassTime], saturation: float, *, has_download: boo
 
 
 def _dot(one: Sequence[float], other: Sequence[float]) -> float:
-    return sum(map(operator.mul, one, other))
+    return sum(a * b for a, b in zip(one, other, strict=True))

@@ -31,15 +31,16 @@ TRAPS = {
 def draw_case(seed):
     draw = random.Random(seed)
     kinds = [*HARMLESS * 4, *(kind for some in TRAPS.values() for kind in some)]
-    batch = draw.choice((1, 1, 2, 3, 4, 8))
+    kind = kinds[seed * 11 % len(kinds)]  # consecutive seeds cover all kinds
+    batch = 1 if kind == "answers" and draw.random() < 0.7 else draw.choice((1, 2, 3, 4, 4, 8))
     accumulate = draw.choice([n for n in (1, 2, 4, 8) if 4 <= n * batch <= 16])
     return SimpleNamespace(
         seed=seed,
-        kind=kinds[seed * 11 % len(kinds)],  # consecutive seeds cover all kinds
+        kind=kind,
         batch=batch,
         accumulate=accumulate,
         samples=draw.randrange(70, 110),
-        first_rare=draw.choice((0, 40, 64)),
+        first_rare=draw.choice((0, 40, 48, 64)),
         collation=draw.choice(("right", "right", "right", "multiple", "sorted")),
         has_equal_start=draw.random() < 0.08,
     )
@@ -47,7 +48,7 @@ def draw_case(seed):
 
 def draw_samples(case):
     draw, samples = random.Random(case.seed), []
-    rare = set(draw.sample(range(case.first_rare, case.samples), 3))
+    rare = set(draw.sample(range(case.first_rare, case.samples), 5))
     has_unlabeled = case.kind == "unlabeled" and case.batch > 3
     for number in range(case.samples):
         length = min(4 + int(draw.lognormvariate(1.5, 0.9)), USUAL_LENGTH_MAX)
@@ -55,8 +56,9 @@ def draw_samples(case):
         is_rare, answer = number in rare, draw.randint(1, 6) if case.kind == "two-fields" else 2
         if is_rare:
             rare_lengths = {"short-branch": 2, "length-window": 17}
-            length = rare_lengths.get(case.kind, draw.choice((length, 31, 40)))
-            answer = 9
+            is_longer = case.kind in TRAPS["lengths"] or draw.random() < 0.2
+            length = rare_lengths.get(case.kind, draw.choice((26, 31, 60)) if is_longer else 7)
+            answer = 4 if case.kind == "answers" else 9
         elif case.kind == "length-window" and length == 17:
             length = 16
         has_own_task = case.kind.startswith("mixed")
