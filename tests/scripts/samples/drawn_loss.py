@@ -23,7 +23,7 @@ TRAPS = {
         "first-task", "task-name", "task-weight", "largest-task", "collated-task", "task-list",
         "mixed-tasks", "mixed-names",
     ),
-    "masks": ("answers", "masked-mean", "read-count", "any-flag", "extra-field"),
+    "masks": (*["answers"] * 3, "masked-mean", "read-count", "any-flag", "extra-field"),
     "lengths": ("long-branch", "length-window", "positions", "last-window", "short-branch", "leak"),
 }  # fmt: skip
 
