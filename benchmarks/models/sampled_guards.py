@@ -17,7 +17,7 @@ from quick_trainer import build
 INTERVAL_S = 0.001
 PARTS = {
     "passes on two samples": ("/step_probe.py", "/outcome_check.py"),
-    "data": ("/data_rotation.py:DataRotation.compare",),
+    "data": ("/data_records.py", "/step_files.py"),
     "digests of the weights": (":JobFollower._state_digests",),
     "gradients and outdated weights": (
         "/gradient_access.py", "/outdated_state.py", "/tensor_watch.py",

@@ -67,8 +67,8 @@ def check_model(spec: JobSpec, program: Program, backend: ModelBackend) -> None:
             hint="load them, and constant buffers, from the same file or revision on every machine",
         )
     backend.host.warn(
-        "has other frozen parameters than the job started with. Because of --ignore-checks, the "
-        "result can differ from that of python"
+        "has other frozen parameters than the job started with. It computes with them, because "
+        "of --ignore-checks"
     )
 
 

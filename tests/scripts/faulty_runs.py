@@ -150,7 +150,7 @@ OPERATIONS = {
     ForkedJob: ("loss_of", "stored_steps"),
     LeftJob: ("end",),
     Directory: ("record_when_possible",),
-    job_follower: ("KeptState", "warn_unless_undone"),
+    job_follower: ("KeptState",),
     job_follower.JobFollower: ("prepare_hand_over", "forget_gradients"),
 }  # fmt: skip
 

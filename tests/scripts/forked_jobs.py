@@ -329,8 +329,8 @@ class ForkedRun:
     def leaving_job(self, _step):
         return contextlib.nullcontext()
 
-    def last_step(self):
-        return 0
+    def can_resend(self, _path):
+        return True  # a fork repeats no set-up
 
 
 def run_script(arguments, *, has_jobs, own_steps=0, script=COMPOSED):
@@ -372,6 +372,8 @@ def printed_in_fork(package, script, **options):
                 result = run_script([], script=script, **options)
             except ProgramError as error:
                 return str(error), [], []
+            except SystemExit as error:  # the run has been aborted
+                return f"{printed.getvalue()}{error}", [], []
         return printed.getvalue(), *result
 
     _preload(package)

@@ -19,6 +19,7 @@ from greedw_p2p.adapters.session import ResumePoint, ScriptSession
 from greedw_p2p.adapters.user_process.own_loop import OwnLoop
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import OWN_STATE
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.host import print_warning
 from tests.scripts import forked_jobs
 from tests.scripts.conftest import SAMPLES
@@ -249,10 +250,25 @@ def test_restarted_workers_get_the_values_of_pythons_workers(run, script, step):
 @pytest.mark.parametrize(
     "script", ["trainer persistent list:6", "loop list:7", "lightning list:6 list:7"]
 )
-def test_restarted_workers_that_get_another_object_cause_one_warning(run, script):
-    _, warnings, _ = run(f"{script} workers", 9, save_and_restart)
+def test_restarted_workers_that_get_another_object_end_the_run(run, script):
+    _, [error], _ = run(f"{script} workers", 9, refused_restart)
 
-    assert sum("after the restart" in one and "factors" in one for one in warnings) == 1
+    assert "after the restart" in error
+    assert "factors" in error
+
+
+def refused_restart(package, arguments, **options):
+    run_script = forked_jobs.run_script
+
+    def returning_error(*args, **kwargs):
+        try:
+            return run_script(*args, **kwargs)
+        except ProgramError as error:
+            return [str(error)], []
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(forked_jobs, "run_script", returning_error)
+        return save_and_restart(package, arguments, **options)
 
 
 def restart_with_notes(package, arguments, **options):

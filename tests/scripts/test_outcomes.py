@@ -62,9 +62,9 @@ def test_waiting_script_is_refused_if_all_members_have_another_gradient(run, opt
 def test_later_check_compares_the_members_at_a_kept_step(run, options):
     statement = "value *= 1 + ('GREEDW_MEMBER' in os.environ and model[-1].bias[0] != start)"
 
-    errors = run(options, statement, is_exact=False)
+    errors = run(options, statement, is_exact=False, code=1)
 
-    assert "since a step between 0 and 4, so the result can differ" in errors
+    assert "another training than the script since a step between 0 and 4" in errors
 
 
 def test_script_takes_over_when_its_loss_reads_a_gradient(run):

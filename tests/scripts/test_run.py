@@ -115,12 +115,18 @@ model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(Centered(torc
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 list(greedw.train(model, loader, optimizer, lambda m, b: m(b).square().mean(), epochs=1))
 """
+RANDOM_BATCHED_READING = BATCHED_READING.replace(
+    "    def __getitems__",
+    "    __getitem__ = lambda self, n: list.__getitem__(self, n) + torch.rand(1)\n"
+    "    def __getitems__",
+)
 
 
 @pytest.mark.parametrize(
     ("source", "message"),
     [
         (BATCHED_READING, "__getitems__ returns other samples"),
+        (RANDOM_BATCHED_READING, "__getitems__ returns other samples"),
         (OWN_LOOP.format(count=1), "for step in greedw.train(model, loader, optimizer"),
         (OWN_LOOP.format(count=2), "as in a GAN"),
         ("import gymnasium" + OWN_LOOP.format(count=1), "reinforcement learning is not supported"),

@@ -18,7 +18,7 @@ from tests.support.scripts.role_scenarios import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
-OPTIONAL = "stored_steps", "warn_unless_undone"
+OPTIONAL = ("stored_steps",)
 """Catching up continues without these, and prints nothing."""
 
 ESSENTIAL = "forget_gradients"

@@ -347,16 +347,6 @@ UNKNOWN = {
             long.append(x.mean().item())
             return 1 + long[-9]
     """,
-    "each step changes seen of the model, which is too large": """
-        net.seen = [[] for _ in range(300)]
-        always = lambda x: net.seen[7].append(1) or 1
-    """,
-    "each step changes totals, which is too large": """
-        totals = numpy.zeros(2**18)
-        def always(x):
-            totals[0] += 1
-            return 1
-    """,
     "the gradient of the compared samples fails": """
         always = lambda x: 1 + (0 * net.bias.sum() + len(x) - 2).abs().sqrt()
     """,

@@ -251,26 +251,8 @@ def test_member_fails_the_step_whose_sample_reads_a_variable(pair, greedw, numbe
     assert f"its step begins to read shift_{number}" in done.err, done
 
 
-def test_change_of_large_data_before_an_early_stop_is_reported(compare):
-    warnings, _ = compare("""
-        from greedw_p2p.adapters.inputs import data_rotation as rotation
-        rotation.SMALL_WORK_MAX = 0
-        rotation._FIXED_SHARE = rotation._COMMON_SHARE = rotation._ADVANCE_S = 0
-        table = numpy.ones(2**21)
-        always = lambda: table[0]
-        for number in steps():
-            table[-77] = 1 + (number >= 5)
-            if number == 12:
-                break
-    """)
-
-    [warning] = warnings
-    assert "table" in warning
-    assert "the result can differ" in warning
-
-
-def test_data_that_takes_too_long_to_hash_gets_one_warning(compare):
-    warnings, _ = compare("""
+def test_data_that_takes_too_long_to_hash_keeps_the_script_alone(compare):
+    warnings, jobs = compare("""
         from greedw_p2p.adapters.inputs import data_records as records
         records.SMALL_WORK_MAX = records._RECORDING_S = 0
         records._HASHING_S = records._SET_UP_FACTOR = 0
@@ -281,4 +263,5 @@ def test_data_that_takes_too_long_to_hash_gets_one_warning(compare):
     """)
 
     [warning] = warnings
-    assert "could not read all of" in warning
+    assert "table could not be read in time" in warning
+    assert not any(jobs)

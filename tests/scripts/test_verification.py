@@ -278,7 +278,7 @@ def test_script_computes_the_steps_that_cannot_be_verified(compare, reason):
 
 
 @pytest.mark.boundary
-def test_check_by_outcome_reports_state_that_drifts_on_the_members(run):
+def test_check_by_outcome_aborts_a_run_with_state_that_drifts_on_the_members(run):
     source = """
         def loss(model, batch, plain=loss):
             if len(batch[0]) == 8 and torch.is_grad_enabled():
@@ -286,9 +286,10 @@ def test_check_by_outcome_reports_state_that_drifts_on_the_members(run):
             return plain(model, batch) * (1 + len(os.environ.get("DRIFT", "")))
         list(steps())
     """
-    _, warnings, _ = run(source)
+    output, _, _ = run(source)
 
-    assert "since a step between 0 and 4, so the result can differ" in warnings[0]
+    assert "another training than the script since a step between 0 and 4: the loss" in output
+    assert len(output.partition("error: ")[0].split()) == 4
 
 
 @pytest.mark.boundary

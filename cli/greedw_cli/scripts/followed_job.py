@@ -327,12 +327,9 @@ class RemoteJob:
     def state_after(self, step: int) -> tuple[Snapshot, ModelFile]:
         """Return the state after a kept step; raises DaemonError."""
         self._clock.pause()
-        # A script that has ended its training early asks for the last state of its stopped job.
-        was_left = self._state.is_left
 
         def read() -> Snapshot | None:
-            if not was_left:
-                self._check_not_left()
+            self._check_not_left()
             return self._open_state(step)
 
         snapshot = self._wait_for(StepResult.STATE, step, read)
@@ -407,13 +404,6 @@ class RemoteJob:
         self._clock.pause()
         self._stop_early()
         self._clock.resume()
-
-    def last_step(self) -> int:
-        """Return the step at which the job has ended; 0 if it is running or unknown."""
-        with contextlib.suppress(DaemonError):
-            if (job := self._status()) is not None and job.state.has_ended:
-                return job.steps_done
-        return 0
 
     @property
     def followed_steps(self) -> tuple[str, int]:

@@ -17,7 +17,7 @@ from typing import Final
 
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.disk_limit import require_room
-from greedw_p2p.errors import MalformedMessageError
+from greedw_p2p.errors import DaemonError, MalformedMessageError
 from greedw_p2p.ids import NO_STATE
 from greedw_p2p.record import Record, pack, unpack
 from greedw_p2p.snapshot import SnapshotContent, write_snapshot
@@ -35,6 +35,7 @@ class OwnWeights(Record, frozen=True):
             because a node may write the checkpoint of an ended job again.
         error: why there is no state; empty if there is one.
         interpreter: the path of the script's Python, which may be that of a job environment.
+        is_aborted: whether the run's jobs have computed wrong weights, for the reason ``error``.
     """
 
     job: JobState
@@ -42,6 +43,7 @@ class OwnWeights(Record, frozen=True):
     earlier_jobs: tuple[str, ...]
     error: str = ""
     interpreter: bytes = b""
+    is_aborted: bool = False
 
     @property
     def program(self) -> bytes:
@@ -65,6 +67,14 @@ class OwnWeightFiles:
             return unpack(self._description.read_bytes(), OwnWeights)
         except (OSError, MalformedMessageError):
             return None
+
+    def require_usable_states(self) -> None:
+        """Raise DaemonError if the run has been aborted."""
+        if (weights := self.read()) is not None and weights.is_aborted:
+            raise DaemonError(
+                f"the states of {self.path.name} cannot be used: {weights.error}",
+                hint="remove that cause, and start a new run",
+            )
 
     def write_state(self, content: SnapshotContent) -> None:
         """Write the state, or leave none; raises OSError."""

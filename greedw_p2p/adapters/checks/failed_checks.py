@@ -70,4 +70,4 @@ def overridable(warn: Callable[[str], None] | None) -> Generator[None]:
         if warn is None:
             error.hint += ". To train anyway: greedw run --ignore-checks"
             raise
-        warn(f"{error}. Because of --ignore-checks, the result can differ from that of python")
+        warn(f"{error}. The training continues, because of --ignore-checks")

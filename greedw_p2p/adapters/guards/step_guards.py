@@ -7,17 +7,17 @@ what the script has changed, or "".
 import math
 import os
 from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager
 from typing import Final
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown
+from greedw_p2p.adapters.guards.file_guard import add_step_files
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.guards.write_checks import carried_variable, written_data
-from greedw_p2p.adapters.inputs.data_rotation import DataRotation
 from greedw_p2p.adapters.inputs.input_records import InputChange, Path, name_of
 from greedw_p2p.adapters.inputs.input_search import OBJECTS_MAX
 from greedw_p2p.adapters.inputs.placeholders import Place
-from greedw_p2p.adapters.inputs.step_inputs import StepInputs, data_change
+from greedw_p2p.adapters.inputs.step_files import describe_files, observing_files
+from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.inputs.step_writes import current_of
 from greedw_p2p.adapters.inputs.unread_variables import StepReach
 from greedw_p2p.adapters.objects.contents import MISSING
@@ -26,8 +26,7 @@ from greedw_p2p.adapters.recipes.recipe import (
 )
 from greedw_p2p.adapters.recipes.step_probe import StepProbe
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of
-from greedw_p2p.program_errors import format_names
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.pytorch.tensors import Tensor, torch
 
 _BUFFER_REMEDY: Final = (
@@ -83,7 +82,9 @@ class InputGuard:
         self.inputs: Final = _compared_inputs(recipe, self._reach, followed)
         self._probe: Final = StepProbe(recipe, step, needs_job=needs_job)
         # What reading and computing change themselves, such as a cache, changes on members too.
-        probed = self._probe.calibrate(self.inputs)
+        with observing_files() as uses:
+            probed = self._probe.calibrate(self.inputs)
+        add_step_files(recipe, self.inputs, uses)
         for change in (*probed, *recipe.writes.variables):
             if not (change.input.data and change.input.data.tolerate_caches()):
                 ignored.add(change.path)
@@ -94,7 +95,9 @@ class InputGuard:
         self._unused: Final[dict[object, tuple[Place, str]]] = {}
         """The unnamed variables that have changed, with their names. Each probe hides them."""
 
-        self._rotation: Final = DataRotation(self.inputs.data(), step)
+        self.has_failed_probe = False
+        """Whether the newest probe has raised an exception, and so proves no change."""
+
         self._inexact: Final = [
             name_of(one.path)
             for one in self.inputs.data()
@@ -126,14 +129,36 @@ class InputGuard:
         for result in self._carried, self._written:
             if isinstance(result, Unknown):
                 return f"the check of the variables that a step writes fails with {result.reason}"
-        if self._written:
+        if self._inexact:
             return (
-                f"each step changes {self._written}, which is too large for the checks to restore, "
-                f"so the result can differ from that of python. {_BUFFER_REMEDY}"
+                f"{format_names(self._inexact)} could not be read in time for a comparison. To "
+                "train on the cluster, keep that data in a numpy.memmap, or open it for each sample"
+            )
+        if not search.files.is_complete:
+            return (
+                "its samples are in more directories than this machine can watch for changes. To "
+                "train on the cluster, raise fs.inotify.max_user_watches with sysctl"
             )
         if self._carried:
             return f"each step changes and uses the variable {self._carried}. {_BUFFER_REMEDY}"
         return ""
+
+    @property
+    def damage(self) -> ProgramError | None:
+        """The error if the checks have changed data that they cannot restore."""
+        if not self._written or isinstance(self._written, Unknown):
+            return None
+        return ProgramError(
+            f"each step changes {self._written}, which is too large to restore after greedw's "
+            "checks of the loss",
+            hint=f"{_BUFFER_REMEDY}. greedw run --on NAME runs the script without such checks",
+        )
+
+    def changed_files(self) -> str:
+        """Describe the changes of the files that steps read, since the members have got them."""
+        files = self._recipe.search.files
+        files.poll()
+        return f"changed {describe_files(files.changed)}" if files.changed else ""
 
     def changed_environment_variable(self) -> str:
         """Return a changed variable of the environment that the step's code names, or else ""."""
@@ -145,14 +170,9 @@ class InputGuard:
         read = names.attributes, names.methods, *names.globals.values()
         return any("environ" in some or "getenv" in some for some in read)
 
-    def charging(self) -> AbstractContextManager[None]:
-        """Return a context whose time counts toward the guards' budget."""
-        return self._rotation.charging()
-
     def changes(self, *, is_thorough: bool = True) -> list[InputChange]:
         """Return the changed inputs."""
-        with self.charging():
-            return self._relevant(self.inputs.changes(is_thorough=is_thorough))
+        return self._relevant(self.inputs.changes(is_thorough=is_thorough))
 
     def _relevant(self, found: Iterable[InputChange]) -> list[InputChange]:
         changes: list[InputChange] = []
@@ -165,28 +185,12 @@ class InputGuard:
                 changes.append(change)
         return changes
 
-    def data_changes(self, step: int, *, is_kept: bool) -> tuple[list[InputChange], int]:
-        """Compare the next parts of the data. Also return a step before all of the changes."""
-        if self._inexact:
-            print_warning(
-                f"greedw could not read all of {format_names(self._inexact)} at the training call, "
-                "so the other machines may miss a change in place. If the script changes this "
-                "data, assign new data instead"
-            )
-            self._inexact.clear()
-        is_last = is_kept and step >= self._recipe.settings.steps
-        steps = self._rotation.compare(step, is_kept=is_kept, is_last=is_last)
-        changes = self._relevant(map(data_change, steps))
-        return changes, min((steps[one.input] for one in changes), default=step)
-
-    def unnoticed_change(self, step: int) -> tuple[str, int]:
-        """Compare all data at a job's early end. Return a change, and a step before it."""
+    def unnoticed_change(self) -> str:
+        """Compare all data, and describe a change that the quick test before each step misses."""
         noticed = {one.input for one in self.changes(is_thorough=False)}
-        steps = self._rotation.compare(step, is_kept=True, is_last=True)
-        changes = self._relevant(data_change(one) for one in steps if one not in noticed)
-        if not (read := [one for one in changes if not one.unnamed]):
-            return "", step
-        return _changed(one.name for one in read), min(steps[one.input] for one in read)
+        changes = (one for one in self.changes() if one.input not in noticed)
+        names = [one.name for one in changes if not one.unnamed]
+        return _changed(names) if names else ""
 
     def check_samples(self) -> str:
         """Compare some samples with those that the members have, at any weights."""
@@ -199,10 +203,9 @@ class InputGuard:
 
         After an ``own_step`` of the script, the weights are new, so the probe is recorded.
         """
+        self.has_failed_probe = False
         if direct := [change for change in changes if self._may_be_read(change)]:
             return _changed(change.name for change in direct)
-        if own_step is not None:
-            self._rotation.note_comparison(own_step)
         if not (changes or probes):
             return ""
         unused = self._unused | {p.identity: (p, one.name) for one in changes for p in one.unnamed}
@@ -216,8 +219,7 @@ class InputGuard:
 
         hides = [place for place, _ in unused.values()]
         if own_step is None:
-            with self.charging():
-                probe = self._probe.compute(observe, hides)
+            probe = self._probe.compute(observe, hides)
         else:
             probe = self._probe.record(own_step, observe, hides)
         if probe.used:
@@ -227,6 +229,7 @@ class InputGuard:
         if names := [name for path, name in inputs.items() if path in remaining]:
             return _changed(names)
         if self._probe.differs(probe):
+            self.has_failed_probe = bool(probe.error)
             return _changed(change.name for change in changes)
         self._ignored.update(inputs)
         self._unused.update(unused)
@@ -256,19 +259,14 @@ class InputGuard:
         """Take the tensors that have come from the job as the expected ones."""
         known = set(map(id, loaded))
         self.inputs.renew([one for one in self.inputs.data() if id(one.value) in known])
-        with self.charging():
-            self._probe.record(step)
+        self._probe.record(step)
 
 
-def warn_unless_undone(changes: Iterable[InputChange]) -> None:
-    """Warn before a job's steps are computed again, if some data cannot get its earlier content."""
+def remaining_change(changes: Iterable[InputChange]) -> str:
+    """Describe the data that ``undone`` has left with its new content, for lack of a copy."""
     data = (one for one in changes if one.input.parts is None and not one.unnamed)
-    if names := [one.name for one in data if one.input.has_changed(is_thorough=True)]:
-        print_warning(
-            f"greedw has no copy of {format_names(names)} from before the change. The repeated "
-            "steps use the new values, so the result can differ from that of python. To avoid "
-            "that, assign new data instead of changing it in place"
-        )
+    names = [one.name for one in data if one.input.has_changed(is_thorough=True)]
+    return _changed(names) if names else ""
 
 
 def _changed(names: Iterable[str]) -> str:
@@ -308,6 +306,8 @@ class OwnStepWatch:
                 names.append(change.name)
         if text := schedule.check():
             self._guards = ScheduleGuard(recipe.optimization), inputs
+        if files := recipe.search.files.poll():
+            names.append(describe_files(files))
         return _changed(names) if names else text
 
     def end_step(self, steps_done: int) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
 from greedw_p2p.adapters.script_code.origins import live_objects
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import private_torch, torch
 
 _WAIT_S: Final = 120.0
@@ -20,18 +20,22 @@ _POLL_S: Final = 0.01
 
 
 def wait_for_readers(data: Sequence[object]) -> None:
-    """Wait for all prefetched batches, if worker processes would see a write to this data."""
+    """Wait for all prefetched batches, if worker processes would see a write to this data.
+
+    Raises:
+        ProgramError: a worker is still reading, so the data must stay as it is.
+    """
     if not (data and _may_be_shared(data)):
         return
     iterators = live_objects(private_torch.utils.data.dataloader._MultiProcessingDataLoaderIter)
     deadline_s = time.monotonic() + _WAIT_S
     while any(map(_is_busy, iterators)):
         if time.monotonic() > deadline_s:
-            print_warning(
-                "the loader's workers are still reading while greedw restores earlier values in "
-                "shared memory, so their next batches can differ from those of python"
+            raise ProgramError(
+                f"the loader's workers are still reading after {_WAIT_S:.0f} s, so greedw cannot "
+                "restore earlier values in shared memory",
+                hint="check whether a sample blocks, or lower prefetch_factor",
             )
-            return
         time.sleep(_POLL_S)
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p.adapters.objects.contents import (
+    BUFFERS,
     CONTAINERS,
     SCALARS,
     is_a,
@@ -43,6 +44,8 @@ def bytes_of(value: Any) -> int:  # noqa: ANN401
         return int(value.numel() * value.element_size())
     if is_a(value, np.ndarray):
         return int(value.nbytes)
+    if is_a(value, BUFFERS):
+        return memoryview(value).nbytes
     if is_frame(value):
         return 8 * int(value.size)
     return len(value) * (64 if is_a(value, dict) else 8)
@@ -69,6 +72,8 @@ def work_of(value: Any, depth: int = 0) -> int:  # noqa: ANN401, PLR0911
         return _OBJECT_WORK
     if is_a(value, np.ndarray) and value.dtype.hasobject:
         return _work_of_items(value.flat, value.size, depth)
+    if is_a(value, BUFFERS):
+        return _OBJECT_WORK + bytes_of(value)
     if is_a(value, (torch.Tensor, np.ndarray)):
         return _OBJECT_WORK + (bytes_of(value) if is_a(value, np.ndarray) or is_dense(value) else 0)
     if is_a(value, CONTAINERS):

@@ -7,7 +7,7 @@ change, and shows a replaced item at once.
 Each budget applies to the sum of all data, and serves the smallest data first. All digests are
 those of the time of the record. The first step must not wait for them, so a fork hashes its
 snapshot of the large data meanwhile. Hashing has a time limit, because a tensor may map a file that
-takes hours to read. A record that exceeds it is not *exact*, and a job warns of that.
+takes hours to read. A record that exceeds it is not *exact*, and its script trains alone.
 """
 
 import time
@@ -31,6 +31,7 @@ from greedw_p2p.adapters.inputs.data_parts import (
 from greedw_p2p.adapters.inputs.forked_results import ForkedResults
 from greedw_p2p.adapters.inputs.shared_ranges import SharedRanges
 from greedw_p2p.adapters.objects.contents import (
+    BUFFERS,
     CONTAINERS,
     are_equal,
     copy_content,
@@ -192,7 +193,7 @@ class DataRecord:
         return span_of(self.value) if self._has_overlap else self.value
 
     def _current_shape(self) -> object:
-        if self._is_container:
+        if self._is_container or is_a(self.value, BUFFERS):
             return len(self.value)
         return None if self._is_tensor and self.value.is_nested else self.value.shape
 
@@ -276,7 +277,7 @@ class DataStore:
 
 
 def _snapshot_digest(record: DataRecord, number: int, shared: SharedRanges) -> int:
-    """Return a digest in the fork. Its failure makes the record inexact, so that a job warns."""
+    """Return a digest in the fork. Its failure makes the record inexact."""
     arrays: list[Any] = []
     digest = record.digest(number, arrays)
     if any(map(shared.includes, arrays)):  # ``is_private`` has seen only the first items

@@ -12,6 +12,7 @@ from greedw_p2p.adapters.inputs.input_records import COLLATE_ROOT, DATA_ROOT, OP
 from greedw_p2p.adapters.inputs.placeholders import Place
 from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
+    BUFFERS,
     CONTAINERS,
     SCALARS,
     is_a,
@@ -95,7 +96,7 @@ class ClassFacts:
         self.counters: Final = counters_of(kind)
         self.own_bases: Final = own_bases_of(kind)
         self.is_container: Final = is_a(value, CONTAINERS)
-        self.is_array: Final = is_a(value, ARRAYS) or is_frame(value)
+        self.is_array: Final = is_a(value, (*ARRAYS, *BUFFERS)) or is_frame(value)
         is_function = is_a(value, FunctionType | property | staticmethod | classmethod)
         is_special = is_a(value, (ModuleType, type, torch.optim.Optimizer))
         self.has_code: Final = is_function or is_special or bool(self.own_bases)

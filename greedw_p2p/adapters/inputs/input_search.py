@@ -42,8 +42,10 @@ from greedw_p2p.adapters.inputs.input_rules import (
     unnamed_place,
 )
 from greedw_p2p.adapters.inputs.input_tables import InputTables, has_same_parts
+from greedw_p2p.adapters.inputs.step_files import StepFiles
 from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
+    BUFFERS,
     CONTAINERS,
     MISSING,
     SCALARS,
@@ -119,6 +121,7 @@ class InputSearch:
         """The names of the unnamed variables that are nested too deeply for the search."""
 
         self.data: Final = DataStore()
+        self.files: Final = StepFiles()
         self.recorded_data: Mapping[int, Input] = {}
         """Records of data, by its id, that ``StepInputs`` uses instead of hashing it again."""
 
@@ -462,7 +465,8 @@ def _merge(earlier: _Node, later: _Node) -> bool:
 
 def _is_data(node: _Node) -> bool:
     found = node.input
-    return is_a(found.value, ARRAYS) or is_frame(found.value) or is_long(found, node.earlier_items)
+    is_array = is_a(found.value, (*ARRAYS, *BUFFERS)) or is_frame(found.value)
+    return is_array or is_long(found, node.earlier_items)
 
 
 def _outermost_below(node: _Node) -> _Node | None:

@@ -7,6 +7,7 @@ import dataclasses
 import mmap
 import pickle
 import sys
+from array import ArrayType
 from collections import UserDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -43,6 +44,7 @@ SCALARS: Final[Any] = (
 )
 CONTAINERS: Final[Any] = (dict, list, tuple, deque, set, frozenset)
 ARRAYS: Final[Any] = (torch.Tensor, np.ndarray)
+BUFFERS: Final[Any] = (bytearray, ArrayType)
 
 _DICT_ITEMS: Final[Any] = vars(dict)["items"]
 """A subclass may override this method."""
@@ -173,6 +175,8 @@ def copy_content(value: Any) -> Any:  # noqa: ANN401
     """Return a shallow copy of an array or a container, for ``set_content``."""
     if is_a(value, ARRAYS) or is_frame(value):
         return value.detach().clone() if is_a(value, torch.Tensor) else value.copy()
+    if is_a(value, BUFFERS):
+        return value[:]
     return parts_of(value) if is_a(value, dict) else list(value)
 
 
@@ -192,6 +196,8 @@ def set_content(target: Any, content: Any) -> None:  # noqa: ANN401
             target.data = content.to(target.device)
     elif is_a(target, np.ndarray):
         target[...] = content
+    elif is_a(target, BUFFERS):
+        target[:] = content
     elif is_frame(target):
         target.__init__(content.copy())
     elif not is_a(target, tuple | frozenset):
@@ -218,7 +224,7 @@ def are_equal(one: Any, other: Any) -> bool:  # noqa: ANN401
     )
 
 
-def digest_of(
+def digest_of(  # noqa: PLR0911
     value: Any,  # noqa: ANN401
     *,
     is_opened: Callable[[object], bool] | None = None,
@@ -237,6 +243,8 @@ def digest_of(
         return _frame_digest(value, arrays)
     if is_a(value, torch.Tensor):
         return _tensor_digest(value)
+    if is_a(value, BUFFERS):
+        return xxhash.xxh3_64_intdigest(value)
     if is_a(value, np.ndarray) and not value.dtype.hasobject:
         # Reading a mapped file could take minutes.
         return id(value) if is_mapped(value) else _array_digest(value)
@@ -315,7 +323,7 @@ class _DigestPickler(pickle.Pickler):
             self._tensors.append(obj)
             return tuple, ()
         content: Any
-        if is_a(obj, ARRAYS) or is_frame(obj):
+        if is_a(obj, (*ARRAYS, *BUFFERS)) or is_frame(obj):
             self.arrays.append(obj)
             content = digest_of(obj, arrays=self.arrays)
         elif is_a(obj, SCALARS):

@@ -528,6 +528,7 @@ class Recipe:
         """Raise ProgramError if the loader gets other samples than a member, which reads singly.
 
         Random samples cannot be compared, because the two methods may draw in different orders.
+        Only a library's method is then assumed to be equivalent.
         """
         if not getattr(self.dataset, "__getitems__", None):
             return
@@ -537,7 +538,8 @@ class Recipe:
             return
         single = self.first_probe.loss
         differs = abs(self.probe(batched=True) - single) > _READING_TOLERANCE * abs(single)
-        if differs and self.probe(data_seed=1) == single:
+        is_own = is_own_module(module_of(base_of(self.loader).dataset.__getitems__))
+        if differs and (is_own or self.probe(data_seed=1) == single):
             raise ProgramError(
                 "the data set's __getitems__ returns other samples than its __getitem__",
                 hint="move the code that depends on the whole batch into collate_fn",

@@ -198,7 +198,7 @@ class RecipeSummary(Record, frozen=True):
             read = partial(_read, recipe, errors)
             difference = fingerprint.difference(self.data, read, self.samples)
         if difference > fingerprint.DECODING_TOLERANCE:
-            raise errors[0] if errors else _difference_error("its samples differ")
+            raise errors[0] if errors else _samples_error()
 
     def check_values(self, recipe: Recipe, outcome: CheckedOutcome) -> None:
         """Raise CheckError if a recipe has other initial weights, losses or gradients.
@@ -369,6 +369,12 @@ def _names_checksum(recipe: Recipe) -> int:
     trained = set(map(id, recipe.trained))
     named = recipe.module.named_parameters()
     return zlib.crc32(repr([(n, tuple(p.shape)) for n, p in named if id(p) in trained]).encode())
+
+
+def _samples_error() -> ProgramError:
+    error = _difference_error("its samples differ")
+    error.hint += ". Also compare the data files that are not sent, for example with sha256sum"
+    return error
 
 
 def _difference_error(difference: str, kind: type[ProgramError] = AdmissionError) -> ProgramError:

@@ -4,8 +4,8 @@ A worker process has a copy of the data set, of ``collate_fn`` and of the global
 start. Under python, a change therefore takes effect in the next epoch, and with persistent workers
 never. A change in shared memory takes effect after the prefetched batches.
 
-A restart has new workers. They get the numbers and strings that the earlier workers had, and a
-warning names any other value that may differ.
+A restart has new workers. They get the numbers and strings that the earlier workers had. If they
+would get another value of any other kind, the run cannot be continued.
 """
 
 import copy
@@ -37,8 +37,7 @@ from greedw_p2p.adapters.objects.contents import (
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.script_code.origins import class_of
 from greedw_p2p.adapters.script_code.own_code import ReadNames, is_own_module
-from greedw_p2p.program_errors import ProgramError, format_names
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import torch
 
 WORKER_VALUES: Final = "worker-values"
@@ -66,7 +65,6 @@ class WorkerCopies:
         """The workers' values of the attributes in ``_copied``."""
 
         self._has_changes = False
-        self._has_warned = False
         self._lacking = ""
         self._lacking_until = 0
         """The name of a changed value, and the step before which the workers lack it."""
@@ -136,10 +134,13 @@ class WorkerCopies:
         current = {one.name for key, one in self._copied.items() if key in now}
         return list(self._plain_values()), sorted(current), sorted(stale)
 
-    def assign_saved(self, stack: ExitStack) -> None:
-        """Assign the earlier workers' values for a restart's first ones, until ``stack`` closes."""
+    def assign_saved(self, stack: ExitStack) -> list[str]:
+        """Assign the earlier workers' values for a restart's first ones, until ``stack`` closes.
+
+        Return the names of the values that still differ.
+        """
         if not (saved := self._recipe.orders.watch.saved_worker_values):
-            return
+            return []
         self._forget_saved()
         values, current, stale = saved
         changes = filter(self._is_private_input, self._changes(is_thorough=True).values())
@@ -155,14 +156,7 @@ class WorkerCopies:
                     set_part(owner, key, value)
                     differing -= {name, changed.get((id(owner), key), "")}
         self._copy(self._changes(is_thorough=False), are_new=True)
-        if differing and not self._has_warned:
-            self._has_warned = True
-            print_warning(
-                "after the restart, the loader's workers get a change of "
-                f"{format_names(sorted(differing))} that the earlier workers may have lacked, so "
-                "the result can differ from that of python. To avoid this, change the data between "
-                "two epochs, with persistent_workers=False"
-            )
+        return sorted(differing)
 
     def _forget_saved(self) -> None:
         if not (watch := self._recipe.orders.watch).replaces_workers:

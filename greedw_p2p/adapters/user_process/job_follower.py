@@ -4,20 +4,29 @@ After a *kept step* (``ScriptSettings.keeps``), the weights and the optimizer st
 the job's snapshot of exactly that step. After any other step they are outdated. If the script
 *diverges* from the job, ``catch_up`` loads the newest checkpoint of a step that the guards have
 passed, and computes the remaining steps in this process.
+
+That needs the step of a change, and the earlier values for the remaining steps. Large data is
+therefore compared completely before a kept state is loaded, and again before the next step, and the
+script catches up before it writes to a file that steps read. If the step or the values are unknown,
+no process can reach the weights of ``python``, and the run is *aborted*.
 """
 
+import os
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown
 from greedw_p2p.adapters.guards.outcome_check import CHECK_INTERVAL, OutcomeCheck
 from greedw_p2p.adapters.guards.outdated_state import GRADIENTS, OutdatedState, with_aliases
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
-from greedw_p2p.adapters.guards.step_guards import InputGuard, warn_unless_undone
+from greedw_p2p.adapters.guards.step_guards import InputGuard, remaining_change
+from greedw_p2p.adapters.inputs.earlier_files import reading_earlier_files
 from greedw_p2p.adapters.inputs.input_records import InputChange, Path, undone
+from greedw_p2p.adapters.inputs.step_files import describe_files
+from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.objects.contents import digest_of
 from greedw_p2p.adapters.objects.side_effects import assigned, seeded
 from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
@@ -33,21 +42,33 @@ from greedw_p2p.adapters.user_process.divergence import (
     Divergence,
     compare_schedule,
 )
-from greedw_p2p.adapters.user_process.failures import warning_on_failure
 from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.adapters.user_process.outdated_weights import OutdatedWeights, Rollback
 from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
 from greedw_p2p.adapters.user_process.script_job import ScriptJob
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import CheckpointError
+from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.programs.seeding import seed_of
 from greedw_p2p.pytorch.tensor_watch import is_watched
 from greedw_p2p.pytorch.tensors import Optimizer, flatten_arguments, torch
 
 _PROBE_INTERVAL_FACTOR: Final = 100
 """The probes between kept steps take at most a hundredth of the time."""
+
+_COMPARING_S_MIN: Final = 20.0
+"""A script leaves its job if comparing its data has taken this long, and half of the job's time."""
+
+_SLOW_COMPARISONS: Final = Divergence.unverified(
+    "comparing its data at each kept step takes half of the time. To train on the cluster, "
+    "evaluate and save less often"
+)
+
+_CHANGE_REMEDY: Final = (
+    "Run it again, and make that change at a kept step: at an epoch's end, or with --keep-every "
+    "STEPS. An array can also be replaced by a new one at any step"
+)
 
 
 def lasting_divergence(optimizer: Optimizer, inputs: InputGuard) -> Divergence | None:
@@ -71,12 +92,14 @@ class JobFollower:
         recipe: Recipe,
         settings: ScriptSettings,
         on_use: Callable[[Divergence], None],
+        abort: Callable[[ProgramError], NoReturn],
         *,
         needs_job: bool = False,
     ) -> None:
         """``on_use`` is called before an outdated value is used, and must bring it up to date."""
         self._recipe: Final = recipe
         self._on_use: Final = on_use
+        self._abort: Final = abort
         self._needs_job: Final = needs_job
         self.first_step: Final = max(recipe.settings.first_step, settings.first_step)
         self._probed_step = self.first_step
@@ -84,7 +107,12 @@ class JobFollower:
         """The newest step whose optimizer step has passed the guards."""
 
         self._next_probe_s = 0.0
-        self._late_findings: Final = set[str]()
+        self._compared_step = self.first_step
+        """The newest step after which all data has been unchanged."""
+
+        self._started_s: Final = time.monotonic()
+        self._comparing_s = 0.0
+        self._interception: Final = ExitStack()
         self._checked_step: int | None = None
         """The step before which the hand-over has made all checks that need the device."""
 
@@ -125,6 +153,11 @@ class JobFollower:
         self._state = with_aliases(self._recipe.state_tensors())
 
     @property
+    def inputs(self) -> InputGuard:
+        """The guard of the step's inputs."""
+        return self._inputs
+
+    @property
     def step(self) -> int:
         """The number of optimizer steps that the script has taken."""
         return self.weights.step
@@ -159,6 +192,8 @@ class JobFollower:
         if self._outdated.replaced_moments() is not None:
             return Divergence("replaced the optimizer's state")
         is_kept = not (self.is_outdated or self._is_locked or is_quick)
+        if self._comparing_s > max(_COMPARING_S_MIN, (time.monotonic() - self._started_s) / 2):
+            return _SLOW_COMPARISONS
         text = self._schedule.check() or ("" if is_paused else self._check_averages())
         if not text and self._schedule.has_other_hooks():
             return CHANGED_HOOKS
@@ -170,7 +205,7 @@ class JobFollower:
         )
         text = text or self._check_inputs(is_thorough=is_thorough, is_paused=is_paused)
         if not text and is_kept and not is_paused:
-            with self._outdated.ignoring_gradients(), self._inputs.charging():
+            with self._outdated.ignoring_gradients():
                 self._outcomes.prepare(self.step)
         return Divergence(text) if text else None
 
@@ -183,10 +218,13 @@ class JobFollower:
         if isinstance(text, Unknown):
             return Divergence.unverified(text.reason)
         if text and self._outcomes.verified_step < self.step:
-            print_warning(
-                f"the cluster has computed another training than the script since a step between "
-                f"{self._outcomes.verified_step:,} and {self.step:,}, so the result can differ "
-                "from that of python"
+            self._abort(
+                ProgramError(
+                    "the other machines have computed another training than the script since a "
+                    f"step between {self._outcomes.verified_step:,} and {self.step:,}: {text}",
+                    hint="Discard what the script has saved since then. Remove the state that "
+                    "differs between the machines, or use python or greedw run --on NAME",
+                )
             )
         return Divergence.unverified(text) if text else None
 
@@ -199,37 +237,50 @@ class JobFollower:
             with self._unlocked(), self._outdated.ignoring_gradients():
                 return self._inputs.check(changes, probes=probes)
 
-        if text := judged(self._inputs.changes(is_thorough=False)):
+        if text := self._inputs.changed_files() or judged(self._inputs.changes(is_thorough=False)):
             return text
         started_s = time.monotonic()
         is_due = self.step >= self._probed_step + CHECK_INTERVAL and started_s >= self._next_probe_s
         probes = (is_thorough or is_due) and not is_paused
-        changes, unchanged_step = self._inputs.data_changes(
-            self.step, is_kept=is_thorough or probes
-        )
+        if not (is_thorough or probes):
+            return ""
+        changes = self._inputs.changes()
+        self._comparing_s += time.monotonic() - started_s
         text = judged(changes, probes=probes)
-        first = unchanged_step if changes else self._probed_step
+        first = self._compared_step if changes else self._probed_step
+        if text and first < self.step and (changes or not self._inputs.has_failed_probe):
+            self._abort_after_late_finding(text, first)
+        self._compared_step = self.step
         if probes:
             elapsed_s, self._probed_step = time.monotonic() - started_s, self.step
             self._next_probe_s = started_s + _PROBE_INTERVAL_FACTOR * elapsed_s
-        if text and first < self.step - bool(changes):
-            self._warn_of_late_finding(text, first)
         return text
 
-    def _compare_remaining_data(self) -> None:
-        """Complete the rotation over large data, if the job ends before its last step."""
-        if self.first_step < self.step < self._recipe.settings.steps:
-            text, first = self._inputs.unnoticed_change(self.step)
-            if text and first < self.step - 1:
-                self._warn_of_late_finding(text, first)
+    def compare_remaining_data(self) -> None:
+        """Compare all data, if the script leaves its job or its training between two kept steps."""
+        if self._compared_step < self.step and (text := self._inputs.unnoticed_change()):
+            self._abort_after_late_finding(text, self._compared_step)
+        self._compared_step = self.step
 
-    def _warn_of_late_finding(self, text: str, first: int) -> None:
-        if text not in self._late_findings:
-            self._late_findings.add(text)
-            print_warning(
-                f"between the steps {first:,} and {self.step:,} the script has {text}. The exact "
-                "step is unknown, so the result can differ from that of python"
+    def _abort_after_late_finding(self, text: str, first: int) -> NoReturn:
+        self._abort(
+            ProgramError(
+                f"between the steps {first:,} and {self.step:,} the script has {text}, while the "
+                "other machines have kept the earlier values. The step of that change is unknown, "
+                "so the training cannot be corrected",
+                hint=_CHANGE_REMEDY,
             )
+        )
+
+    def _abort_without_copy(self, text: str) -> NoReturn:
+        self._abort(
+            ProgramError(
+                f"after step {self.step:,} the script or another process has {text}. The steps "
+                f"after {self.weights.loaded_step:,} must be computed again for their weights, but "
+                "greedw has no copy of the earlier values",
+                hint=_CHANGE_REMEDY,
+            )
+        )
 
     def begin_update(self) -> None:
         """Lock the state, because the script is in the last batch of a step."""
@@ -253,6 +304,14 @@ class JobFollower:
         self._updated = set()
         self.handled_averages = set()
         self._outdated.are_gradients_applied = True
+        if self.step == self.first_step + 1:
+            writes = self._recipe.search.files.intercepting_writes(self._before_write)
+            self._interception.enter_context(writes)
+
+    def _before_write(self, path: str) -> None:
+        """Catch up while a file has its earlier content. With current weights, a check follows."""
+        if self.is_outdated:
+            self._on_use(Divergence(f"changed {describe_files([path])}"))
 
     def end_step(self) -> Divergence | None:
         """Check the counted step, and load its state if it is kept; raises GreedwError."""
@@ -317,8 +376,7 @@ class JobFollower:
             name: [tensor] for name, tensor in self._recipe.state_tensors()
         }
         groups["the optimizer's state"] = [*moments]
-        with self._inputs.charging():
-            return _digests_of(groups) | self._average_digests()
+        return _digests_of(groups) | self._average_digests()
 
     def _average_digests(self) -> dict[str, int]:
         averages = ((number, self.weights.averages[number][0]) for number in self.weights.rules)
@@ -386,13 +444,6 @@ class JobFollower:
         DEVICE_TURN.note_kept_step()
         return None
 
-    def load_later_state(self, step: int) -> None:
-        """Load the state of a later step, after the script has left its training."""
-        self.unlock()
-        with torch.inference_mode(False):  # noqa: FBT003
-            self.weights.load(KeptState(self._recipe, self.job, step))
-        self.weights.step = self.weights.loaded_step = step
-
     # -- catching up ------------------------------------------------------------------------------
 
     def catch_up(
@@ -409,6 +460,7 @@ class JobFollower:
         keeps_gradients = self._outdated.has_gradients and not pending
         rollback = self._rollback if self._needs_rollback else None
         self.forget_gradients()
+        self._interception.close()
         DEVICE_TURN.take_alone()
         with ExitStack() as stack:
             stack.enter_context(torch.inference_mode(False))  # noqa: FBT003
@@ -423,13 +475,12 @@ class JobFollower:
                 self.weights.roll_back(rollback)
             if not (self.is_outdated or pending):
                 announce()
-                with warning_on_failure("the job may have missed a change of large data"):
-                    self._compare_remaining_data()
                 self._calibrate_loss_scale()
                 return
             stack.enter_context(torch.enable_grad())
             stack.enter_context(torch.autocast(recipe.trained[0].device.type, enabled=False))
             stack.enter_context(seeded(seed_of(recipe.orders.seed, self.step)))
+            self.compare_remaining_data()
             changes = self.changed_inputs()
             stack.enter_context(undone(changes))
             for parameter, is_trainable in self._schedule.trainable:
@@ -439,10 +490,9 @@ class JobFollower:
             # After a rollback, the averages are ahead of the weights and must stay so.
             if rollback is None or not self.weights.rules:
                 self._load_newest_checkpoint(self.step - keeps_gradients)
-            announce()
             if self.is_outdated:
-                with suppressing_failures():
-                    warn_unless_undone(changes)
+                stack.enter_context(self._earlier_data(changes))
+            announce()
             self._calibrate_loss_scale()
             with assigned(recipe.loss_scale, scale=recipe.loss_scale.initial):
                 self.weights.compute_steps()
@@ -453,20 +503,30 @@ class JobFollower:
                 compute()
         self.weights.loaded_step = self.step
 
+    @contextmanager
+    def _earlier_data(self, changes: Sequence[InputChange]) -> Generator[None]:
+        """Return a context with the members' files, and require that ``changes`` are undone."""
+        if text := remaining_change(changes):
+            self._abort_without_copy(text)
+        files = self._recipe.search.files
+        files.poll()
+        # A worker process may be started without the redirection.
+        contents = {} if base_of(self._recipe.loader).num_workers else files.earlier_contents()
+        copied = set(map(os.path.realpath, contents))
+        if lacking := [path for path in files.changed if os.path.realpath(path) not in copied]:
+            self._abort_without_copy(f"changed {describe_files(lacking)}")
+        with reading_earlier_files(contents) as unredirected:
+            yield
+        if unredirected:
+            self._abort_without_copy(f"changed {describe_files(unredirected)}")
+
     def _calibrate_loss_scale(self) -> None:
         with suppressing_failures():  # a step that overflows lowers the scale too
             calibrate_loss_scale(self._recipe, self.step)
 
     def changed_inputs(self) -> list[InputChange]:
-        """Return the inputs to undo. The script may be leaving because their comparison fails."""
-        for is_thorough in (True, False):
-            with suppressing_failures():
-                return self._inputs.changes(is_thorough=is_thorough)
-        print_note(
-            "greedw cannot compare the script's variables. If the script has just changed one that "
-            "its loss uses, the result can differ from that of python"
-        )
-        return []
+        """Return the inputs to undo."""
+        return self._inputs.changes()
 
     def has_next_kept_state(self) -> bool:
         """Return whether the script can reach its next kept step without further disk space."""

@@ -3,13 +3,15 @@
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from typing import Final
+from typing import Final, NoReturn
 
 import msgspec
 
+from greedw_p2p.adapters.guards.file_guard import watch_files
 from greedw_p2p.adapters.guards.sample_digests import SampleDigests
 from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.adapters.guards.step_guards import InputGuard, OwnStepWatch
+from greedw_p2p.adapters.inputs.step_files import describe_files
 from greedw_p2p.adapters.machine.debugging import without_breakpoints
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
@@ -42,7 +44,7 @@ from greedw_p2p.adapters.user_process.script_errors import belongs_to_script, su
 from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.errors import Cause, GreedwError
-from greedw_p2p.program_errors import NeedsRanksError, ProgramError
+from greedw_p2p.program_errors import NeedsRanksError, ProgramError, format_names
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.pytorch.tensors import is_lazy
@@ -52,9 +54,14 @@ class JobStarts:
     """Owns the script's role, and performs the work between its transitions."""
 
     def __init__(
-        self, recipe: Recipe, run: ScriptRun, on_use: Callable[[Divergence], None]
+        self,
+        recipe: Recipe,
+        run: ScriptRun,
+        on_use: Callable[[Divergence], None],
+        abort: Callable[[ProgramError], NoReturn],
     ) -> None:
-        """``on_use`` is the argument of each ``JobFollower``."""
+        """``on_use`` and ``abort`` are the arguments of each ``JobFollower``."""
+        self._abort: Final = abort
         self._run: Final = run
         self._on_use: Final = on_use
         self._role: roles.Role = roles.Starting()
@@ -179,6 +186,7 @@ class JobStarts:
 
     def _start(self, *, has_trained: bool) -> None:
         recipe, run = self.recipe, self._run
+        watch_files(recipe)
         # A member may have drawn other random numbers before its lazy modules draw theirs.
         has_lazy = any(map(is_lazy, recipe.optimized))
         needs_state = has_trained or has_lazy or recipe.settings.first_step > 0
@@ -205,6 +213,7 @@ class JobStarts:
         job = find_job()
         if isinstance(self.role, roles.Alone):
             return
+        watch_files(self.recipe)
         self.recipe.orders.watch.starting_workers = self._restarting_workers
         with suppressing_failures():  # that only delays a job
             self.changes.workers.begin_epoch(self.recipe.settings.first_step)
@@ -223,8 +232,13 @@ class JobStarts:
         """Return a context in which the data has the values of the earlier process's workers."""
         assert self.changes is not None, "the set-up has been recorded"
         with ExitStack() as stack:
-            with warning_on_failure("the loader's workers may get other values after the restart"):
-                self.changes.workers.assign_saved(stack)
+            if names := self.changes.workers.assign_saved(stack):
+                raise ProgramError(
+                    "after the restart, the loader's workers would get a change of "
+                    f"{format_names(names)} that the earlier workers have lacked",
+                    hint="start a new run, and change the data between two epochs, with "
+                    "persistent_workers=False",
+                )
             yield
 
     def _observe(self, pending: PendingJob, *, needs_state: bool) -> None:
@@ -266,6 +280,7 @@ class JobStarts:
             print_note("the script's states cannot be saved, so a restart repeats its training")
         if examination is None:  # pyright: ignore[reportUnnecessaryComparison] - a check has failed
             return
+        self._require_intact_data(examination.guard.inputs)
         self._first_samples = examination.guard.samples
         if lasting := next((one for one in role.first.divergences if one.is_lasting), None):
             self.handle(roles.GaveUp())
@@ -290,10 +305,11 @@ class JobStarts:
         settings = msgspec.structs.replace(settings, first_step=step)
         self.recipe = replace(self.recipe, settings=settings, average_rules=rules)
         with run.starting_job(), without_breakpoints(), self.surviving():
-            if self._has_hidden_sample_change(self.changes):
+            if obstacle := self._unrepeatable_change(self.changes):
                 self.handle(roles.GaveUp())
-                self.reasons.note_change(step, CHANGED_SAMPLES)
+                self.reasons.note_change(step, obstacle)
                 return
+            watch_files(self.recipe)
             with restoring_samples(self.recipe):
                 encoded = self.changes.encode(self.recipe)
                 summary = RecipeSummary.of(self.recipe, ignores_checks=run.ignores_checks)
@@ -302,6 +318,22 @@ class JobStarts:
                 self._offer(pending, summary, encoded)
             else:
                 self.follow(self._submit(summary, encoded))
+
+    def _unrepeatable_change(self, changes: ScriptChanges) -> Divergence | None:
+        """Return a change that a further job would lack."""
+        files = self.recipe.search.files
+        files.poll()
+        if not files.changed:
+            return CHANGED_SAMPLES if self._has_hidden_sample_change(changes) else None
+        if unsent := [path for path in files.changed if not self._run.can_resend(path)]:
+            return Divergence(f"changed {describe_files(unsent)}", is_lasting=True)
+        with restoring_samples(self.recipe):
+            self._first_samples = SampleDigests(self.recipe)
+        return None
+
+    def _require_intact_data(self, inputs: InputGuard) -> None:
+        if (error := inputs.damage) is not None:
+            self._abort(error)
 
     def _has_hidden_sample_change(self, changes: ScriptChanges) -> bool:
         if (first := self._first_samples) is None:
@@ -361,7 +393,7 @@ class JobStarts:
             return change
         # All of the script's passes precede the worker's turn on a GPU.
         settings = msgspec.structs.replace(role.pending.settings, first_step=step)
-        follower = JobFollower(self.recipe, settings, self._on_use)
+        follower = JobFollower(self.recipe, settings, self._on_use, self._abort)
         follower.prepare_hand_over(role.guard.inputs)
         saved = role.saved
         follower.job = self._run.hand_over(role.pending, saved and saved.step, saved and saved.path)
@@ -375,8 +407,11 @@ class JobStarts:
     def _follower_of(self, job: ScriptJob) -> JobFollower:
         assert self.changes is not None, "the script has been examined"
         needs_job = not self._run.prefers_own_steps
-        follower = JobFollower(self.recipe, job.settings, self._on_use, needs_job=needs_job)
+        follower = JobFollower(
+            self.recipe, job.settings, self._on_use, self._abort, needs_job=needs_job
+        )
         follower.begin(job, self.changes.ignored)
+        self._require_intact_data(follower.inputs)
         return follower
 
     def _submit(self, summary: RecipeSummary, encoded: bytes) -> ScriptJob:
@@ -394,6 +429,7 @@ class JobStarts:
             with restoring_samples(recipe, recipe.generators):
                 inputs = InputGuard(recipe, step, self.changes.ignored)
                 guard = PendingGuard(recipe, inputs, ScheduleGuard(recipe.optimization))
+            self._require_intact_data(inputs)
             self._note_offer(pending, guard, step)
             unless_offered.pop_all()
         if waits and isinstance(self.role, roles.Offered) and pending.wait_at_start():

@@ -3,7 +3,8 @@
 The job gets the script's weights, optimizer state and schedulers, so the script may do anything
 with those meanwhile. All other inputs of a step must have the values with which the members have
 loaded the job. They are compared only when the job could start: a change that is undone before
-that has affected only the script's own steps.
+that has affected only the script's own steps. A write to a file always counts, because the members
+may have got any version of it.
 """
 
 from typing import Final, NamedTuple
@@ -29,9 +30,8 @@ CHANGED_SAMPLES: Final = Divergence.unverified(
 """A later job would lack the change too, and its admission compares only a few samples."""
 
 UNREPEATABLE_SAMPLES: Final = Divergence.unverified(
-    "its samples differ from one read to the next, with equal seeds. The checks have read some, so "
-    "the result can differ from that of python. To train on the cluster, draw from the global "
-    "generators or from a few of your own, or pass --ignore-checks"
+    "its samples differ from one read to the next, with equal seeds. To train on the cluster, "
+    "draw from the global generators or from a few of your own, or pass --ignore-checks"
 )
 
 _REPLACED_SCHEDULE: Final = Divergence.unverified(
@@ -71,6 +71,8 @@ class PendingGuard:
         """
         if divergence := self.obstacle() or self._check_optimizer():
             return divergence
+        if text := self.inputs.changed_files():
+            return Divergence(text)
         changes = [
             one for one in self.inputs.changes() if not (is_paused and one.key == "training")
         ]

@@ -8,7 +8,8 @@ stopped, and the script's own code computes the further steps from the exact sta
 
 A failure of the job, of the cluster or of the guards takes the same path, unless the run's options
 ask for its error. If catching up fails too, the script is restarted from its resume point. An
-error of its own then occurs again, in its own loop.
+error of its own then occurs again, in its own loop. A run whose weights cannot be corrected at all
+is aborted.
 """
 
 import math
@@ -19,7 +20,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 from greedw_p2p.adapters.inputs.input_records import undone
 from greedw_p2p.adapters.recipes.recipe import Recipe
@@ -37,7 +38,7 @@ from greedw_p2p.adapters.user_process.own_loop import OwnLoop
 from greedw_p2p.adapters.user_process.script_errors import JobLeftError, belongs_to_script
 from greedw_p2p.adapters.user_process.script_job import ScriptJob, ScriptRun
 from greedw_p2p.description.program_settings import ZERO_LOSS
-from greedw_p2p.errors import CheckpointError, GreedwError, cause_and_subject
+from greedw_p2p.errors import CheckpointError, GreedwError, cause_and_subject, with_hint
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import print_note, print_warning
@@ -50,11 +51,11 @@ _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
 
 _RETURN: Final = Divergence("taken its steps back")
 
-_RECOMPUTED_S_MAX: Final = 30.0
-"""Without a local checkpoint, a script that has left its training may get the job's later weights
-if its own step is further than this from the last kept one."""
-
 ResultT = TypeVar("ResultT")
+
+
+def _exit_with(error: ProgramError) -> NoReturn:
+    raise SystemExit(f"error: {with_hint(error, error.hint)}")
 
 
 class RemoteTraining:
@@ -65,14 +66,18 @@ class RemoteTraining:
         recipe: Recipe,
         run: ScriptRun,
         force_restart: Callable[[Exception], None] = lambda _: None,
+        abort: Callable[[ProgramError], NoReturn] = _exit_with,
     ) -> None:
-        """Stand at the recipe's first step. ``force_restart`` ends this process, if it can."""
+        """Stand at the recipe's first step.
+
+        ``force_restart`` ends this process, if it can, and ``abort`` ends the run.
+        """
         self._force_restart: Final = force_restart
         self._run: Final = run
         self.step = self._first_step = recipe.settings.first_step
         """The number of optimizer steps that the script has taken."""
 
-        self._starts: Final = JobStarts(recipe, run, self._diverge)
+        self._starts: Final = JobStarts(recipe, run, self._diverge, abort)
         self._own: Final = OwnLoop(self._starts, run, self._learned_rules)
         self._pending: list[Callable[[], object]] = []
         """Functions that compute the gradients of the current step's batches so far."""
@@ -367,9 +372,11 @@ class RemoteTraining:
         DEVICE_TURN.take_alone()
         self._follow(JobFollower.forget_gradients)
         if self.is_outdated:
+            self._follow(JobFollower.compare_remaining_data)
             self._follow(JobFollower.lock)
         else:
             self._follow(JobFollower.catch_up)
+            self._recipe.search.files.close()
 
     # -- changing between the job and the script's own steps ---------------------------------------
 
@@ -476,7 +483,6 @@ class RemoteTraining:
         with self._run.leaving_job(self.step):
             try:
                 if is_ending:
-                    self._prefer_later_state(follower)
                     self._catch_up(follower, None)
                 else:
                     self._catch_up(follower, partial(self._announce, follower, divergence))
@@ -501,18 +507,6 @@ class RemoteTraining:
         if why.needs_weights and not why.is_lasting:
             text += f". {alone_reasons.WEIGHTS_REMEDY}"
         print_warning(text)
-
-    def _prefer_later_state(self, follower: JobFollower) -> None:
-        is_far = time.monotonic() - follower.weights.loaded_s > _RECOMPUTED_S_MAX
-        if not is_far or self._run.survives_failures or follower.checkpoint_steps():
-            return
-        if (later := self._run.last_step()) >= self.step:
-            if later > self.step:
-                print_warning(
-                    f"the script has ended its training after step {self.step:,}, and gets the "
-                    f"weights of step {later:,}, which the job had reached"
-                )
-            follower.load_later_state(later)
 
     def _learned_rules(self) -> list[AverageRule]:
         """Return rules that continue the script's recent updates of its weight averages."""

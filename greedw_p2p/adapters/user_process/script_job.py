@@ -275,6 +275,6 @@ class ScriptRun(Protocol):
         """Stop the job, and return a context for the work of continuing without it."""
         ...
 
-    def last_step(self) -> int:
-        """Return the step at which the job has ended, and whose state it has; 0 if unknown."""
+    def can_resend(self, path: str) -> bool:
+        """Return whether a further job would get a changed file, and repeat the same set-up."""
         ...

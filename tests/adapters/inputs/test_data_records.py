@@ -1,7 +1,6 @@
 """The record of a step's data finds changes at any size and nesting, within its budgets."""
 
 import gc
-import itertools
 import os
 from collections import UserDict
 from types import SimpleNamespace
@@ -12,7 +11,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from greedw_p2p.adapters.guards.outdated_state import with_aliases  # noqa: E402
-from greedw_p2p.adapters.inputs import data_parts, data_records, data_rotation  # noqa: E402
+from greedw_p2p.adapters.inputs import data_parts, data_records  # noqa: E402
 from greedw_p2p.adapters.inputs.input_records import DATA_ROOT, undone  # noqa: E402
 from greedw_p2p.adapters.inputs.input_search import InputSearch  # noqa: E402
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs  # noqa: E402
@@ -36,8 +35,7 @@ def _large(monkeypatch):
     """Treat all data as large, and divide it into small parts."""
     monkeypatch.setattr(data_parts, "_PART_WORK", 2**16)
     monkeypatch.setattr(data_records, "_RECORDING_S", 0)
-    for module in data_records, data_rotation:
-        monkeypatch.setattr(module, "SMALL_WORK_MAX", 0)
+    monkeypatch.setattr(data_records, "SMALL_WORK_MAX", 0)
 
 
 def rows(make):
@@ -66,22 +64,15 @@ DATA = {
 
 @pytest.mark.usefixtures("_large")
 @pytest.mark.parametrize("name", DATA)
-def test_rotation_finds_one_changed_value_and_names_an_earlier_step(name):
+def test_comparison_finds_one_changed_value_and_the_quick_test_then_repeats_it(name):
     make, change = DATA[name]
     inputs = StepInputs(search_of(data := make()))
-    ticks = itertools.count()
-    step = 0
-    rotation = data_rotation.DataRotation(inputs.data(), step, lambda: 8000 * step + next(ticks))
     assert inputs.data()[0].data.part_count > 1
+    assert not inputs.changes()
 
-    for step in range(1, 100):
-        if step == 50:
-            change(data)
-        if found := rotation.compare(step, is_kept=False):
-            break
+    change(data)
 
-    assert 0 < min(found.values()) < 50 <= step
-    assert next(ticks) < 0.02 * 8000 * step
+    assert inputs.changes()
     assert inputs.changes(is_thorough=False)
 
 
@@ -147,48 +138,6 @@ def test_replaced_item_is_found_before_the_next_step_unless_it_is_equal(make):
     assert not inputs.changes(is_thorough=False)
     data[77] = make(78)
     assert inputs.changes(is_thorough=False)
-
-
-@pytest.mark.parametrize("check_s", [0, 0.009])
-@pytest.mark.parametrize("kept_period", [1, 10])
-def test_checks_and_rotations_share_two_percent_of_the_time(monkeypatch, check_s, kept_period):
-    spent_s = 0
-    step = 0
-
-    def clock():
-        return step + spent_s
-
-    def digest(*_):
-        nonlocal spent_s
-        spent_s += 0.004
-        return 0
-
-    monkeypatch.setattr(data_records.DataRecord, "digest", digest)
-    inputs = StepInputs(search_of([np.empty(2**23), np.empty(2**26)]))
-    spent_s = 0
-    rotation = data_rotation.DataRotation(inputs.data(), step, clock, clock)
-
-    for step in range(1, 1000):
-        with rotation.charging():
-            spent_s += check_s
-        rotation.compare(step, is_kept=not step % kept_period)
-
-    assert 0.01 < spent_s / clock() < (0.02 if check_s else 0.013)
-
-
-@pytest.mark.parametrize("check_s", [0, 0.02])
-def test_small_data_waits_for_the_kept_step_if_the_checks_use_up_the_budget(check_s):
-    inputs = StepInputs(search_of(data := np.zeros(2**18)))
-    now_s = 0
-    rotation = data_rotation.DataRotation(inputs.data(), 0, lambda: now_s)
-    now_s += 1
-    with rotation.charging():
-        now_s += check_s
-
-    data[7] = 1
-
-    assert bool(rotation.compare(1, is_kept=False)) == (not check_s)
-    assert rotation.compare(2, is_kept=True)
 
 
 def test_search_for_views_of_the_weights_adds_no_object_per_sample():

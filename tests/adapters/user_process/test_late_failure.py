@@ -12,14 +12,16 @@ from tests.scripts.conftest import call as call
 pytestmark = pytest.mark.slow
 
 SCRIPT = """
-import os, torch, greedw
+import io, torch, greedw
+
+file = io.BytesIO()
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
         return 64
 
     def __getitem__(self, index):
-        if os.path.exists(__file__ + ".closed"):
+        if file.closed:
             raise ValueError("the file is closed")
         return torch.full((3,), index / 64)
 
@@ -28,7 +30,7 @@ optimizer = torch.optim.SGD(model.parameters(), 0.05)
 loader = torch.utils.data.DataLoader(Samples(), 4)
 for step in greedw.train(model, loader, optimizer, lambda m, x: m(x).square().mean(), steps=16):
     if step.number == 9:
-        open(__file__ + ".closed", "w").close()
+        file.close()
         break
 model.bias.item()
 """

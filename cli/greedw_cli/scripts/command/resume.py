@@ -46,6 +46,7 @@ from greedw_cli.scripts.command.background import keeps_interpreter
 from greedw_cli.scripts.command.whole.commands import resume_several, resume_whole
 from greedw_cli.scripts.own_restart import restart_alone
 from greedw_cli.status_details import NodeDetails, unavailable_members
+from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
@@ -228,6 +229,7 @@ def _resume_one(
         raise typer.Exit(resume_whole(client, state_dir, run, detach=detach, as_json=as_json))
     if run is not None and (job or checkpoint is None):
         _require_checkpoints(run)
+        OwnWeightFiles(state_dir, run.id).require_usable_states()
     changes = checkpoint, request.epochs, request.steps, request.learning_rate, request.local_steps
     if run is None or run.is_closed or any(changes):
         if run is not None and not run.is_closed:
@@ -278,6 +280,7 @@ def _require_checkpoints(run: RunStatus) -> None:
 def prepare_restart(client: ControlClient, directory: RunDirectory) -> None:
     """Check the credentials, and give the workers the environment that the script will have."""
     record = directory.read()
+    OwnWeightFiles(directory.state_dir, record.id).require_usable_states()
     require_credentials(record)
     if record.program and not keeps_interpreter(directory, record):
         send_interpreter(client, record.program, sys.executable)

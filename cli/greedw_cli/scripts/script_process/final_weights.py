@@ -57,10 +57,8 @@ def store_weights(state_dir: Path, job: JobState, recipe: Recipe, trained: Conta
     """Replace a run's weights. A failure is only a warning, and ``greedw export`` repeats it."""
     files = OwnWeightFiles(state_dir, job.spec.id)
     files.remove()
-    earlier = {one.id for one in stored_status_entries(state_dir)}
-    earlier.update(CheckpointStore(state_dir).jobs())
     python = os.fsencode(sys.executable)
-    description = OwnWeights(job, time.time(), tuple(sorted(earlier)), interpreter=python)
+    description = OwnWeights(job, time.time(), _known_jobs(state_dir), interpreter=python)
     try:
         _write_state(files, recipe, trained, job.next_round)
         files.write(description)
@@ -72,6 +70,18 @@ def store_weights(state_dir: Path, job: JobState, recipe: Recipe, trained: Conta
             files.write(replace(description, error=reason))
         level = "note" if is_unsupported else "warning"
         print_stderr(f"{level}: the weights are not stored for greedw export: {reason}")
+
+
+def store_abortion(state_dir: Path, job: JobState, reason: str) -> None:
+    """Record that none of a run's states may be used; raises OSError."""
+    files = OwnWeightFiles(state_dir, job.spec.id)
+    files.remove()
+    files.write(OwnWeights(job, time.time(), _known_jobs(state_dir), reason, is_aborted=True))
+
+
+def _known_jobs(state_dir: Path) -> tuple[str, ...]:
+    entries = (one.id for one in stored_status_entries(state_dir))
+    return tuple(sorted({*entries, *CheckpointStore(state_dir).jobs()}))
 
 
 def _write_state(files: OwnWeightFiles, recipe: Recipe, trained: Container[int], step: int) -> None:

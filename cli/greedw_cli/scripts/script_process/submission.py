@@ -20,6 +20,7 @@ from greedw_cli.jobs.jobs import submit
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files, upload_program
 from greedw_cli.scripts.interrupts import interruptible
 from greedw_cli.scripts.script_clock import ScriptClock
+from greedw_cli.scripts.script_process.set_up_files import SetUpFiles
 from greedw_cli.scripts.script_process.start_client import start_client
 from greedw_cli.scripts.submitted_files import START_PREFIX
 from greedw_cli.waiting import WaitLine
@@ -81,10 +82,12 @@ class PackedJob:
     fields: dict[str, Any]
     selection: ScriptSelection
     use: ScriptUse
+    set_up: SetUpFiles
 
     def upload(self, client: ControlClient, *, is_awaited: bool = False) -> JobRequest:
         """Send the files to the daemon, and return the submission; raises GreedwError."""
         uploaded = upload_program(client, self.program, is_awaited=is_awaited)
+        self.set_up.check_sent(self.program)
         return JobRequest.parse({**uploaded, **self.fields})
 
     def lacks_files(self, later: ScriptUse) -> bool:
@@ -149,7 +152,9 @@ class ScriptSubmission:
         clock: ScriptClock,
         earlier: EarlierTrainings,
         is_inherited: Callable[[str], bool],
+        set_up: SetUpFiles,
     ) -> None:
+        self.set_up: Final = set_up
         self._earlier, self._is_inherited = earlier, is_inherited
         self._directory, self._record = directory, directory.read()
         self._invocation, self._recorder, self._clock = invocation, recorder, clock
@@ -250,7 +255,7 @@ class ScriptSubmission:
             )
         ):
             print_stderr(f"note: {note}")
-        return PackedJob(program, fields, selection, use)
+        return PackedJob(program, fields, selection, use, self.set_up)
 
     def _launch_settings(self, source: Bundle, root: Path) -> LaunchSettings:
         variables = [*map(os.fsdecode, self._record.variables)]
@@ -344,7 +349,7 @@ class ScriptSubmission:
             order=snapshot.order,
         )
         return PackedProgram(
-            bundle,
+            self.set_up.with_copies(bundle, files.layout),
             settings,
             data,
             packages,

@@ -471,9 +471,9 @@ class TrainingCall:
         with self._run.clock.excluding():
             yield
 
-    def last_step(self) -> int:
-        """Return the step at which the job has ended; 0 if it is unknown."""
-        return 0 if self._job is None else self._job.last_step()
+    def can_resend(self, path: str) -> bool:
+        """Return whether a further job would get a changed file, and repeat the same set-up."""
+        return self._submission().set_up.can_resend(path)
 
     # -- internals ---------------------------------------------------------------------------------
 

@@ -11,9 +11,10 @@ from dataclasses import replace
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
+from typing import NoReturn
 from weakref import WeakValueDictionary
 
-from greedw_cli.console import print_stderr
+from greedw_cli.console import print_stderr, report_error
 from greedw_cli.daemon import CALL_TIMEOUT_S, read_status
 from greedw_cli.jobs.run_advice import WHOLE_BATCH_EFFECT, command_with
 from greedw_cli.jobs.sample_shares import samples_of, shares_text
@@ -22,8 +23,10 @@ from greedw_cli.scripts.followed_job import FollowState, RemoteJob
 from greedw_cli.scripts.interrupts import delay_interrupts
 from greedw_cli.scripts.script_clock import ScriptClock, write_alone_reason, write_shares
 from greedw_cli.scripts.script_process import forced_restart
+from greedw_cli.scripts.script_process.final_weights import describe_training, store_abortion
 from greedw_cli.scripts.script_process.pending_notices import too_short_reason
 from greedw_cli.scripts.script_process.preemption import PLAIN_SUFFIX
+from greedw_cli.scripts.script_process.set_up_files import SetUpFiles
 from greedw_cli.scripts.script_process.submission import EarlierTrainings, ScriptSubmission
 from greedw_cli.scripts.script_process.training_call import RunJobs, TrainingCall, changes_path
 from greedw_cli.status_details import unavailable_members
@@ -47,10 +50,11 @@ from greedw_p2p.adapters.user_process.failures import JOB_MAY_STAY, describe, wa
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.disk_limit import limit_waits
-from greedw_p2p.errors import CheckpointError, DaemonError, GreedwError, StateDirError
+from greedw_p2p.errors import CheckpointError, DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.interception.audit_events import on_audit_event
 from greedw_p2p.log.hand_over import LOADING_US
+from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.node.status import JobStatus
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.pytorch.tensors import Tensor
@@ -75,6 +79,7 @@ class TrainingProcess:
         self._execution, self._directory = execution, RunDirectory(execution.path.parent)
         self._invocation, self._seed, self._recorder = invocation, seed, recorder
         self._session, self._record, self._id = session, self._directory.read(), os.getpid()
+        self._set_up_files = SetUpFiles(recorder)
         is_forced = execution.is_marked("forced")
         submission = None if execution.settings.submitted or is_forced else self._submission
         self._trained: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
@@ -112,10 +117,11 @@ class TrainingProcess:
         is_first = not (self.has_begun or self._record.has_trained_again)
         call = TrainingCall(self._run, is_restartable=is_first)
         with self._run.clock.excluding():
+            self._set_up_files.note_training_call()
             if is_first and self._record.resume_step and not self._is_restart:
                 self._load_checkpoint(recipe)  # a new job continues a run of an earlier Slurm job
             force_restart = partial(forced_restart.force_restart, self._execution)
-            training = RemoteTraining(recipe, call, force_restart)
+            training = RemoteTraining(recipe, call, force_restart, partial(self._abort, recipe))
             if not is_first:
                 self._start_later_training(training)
             elif not self._is_restart:
@@ -140,6 +146,7 @@ class TrainingProcess:
 
     def note_end(self) -> None:
         """Note the end of a training call. A further one needs the files that are read from now."""
+        self._set_up_files.note_training_end()
         self._recorder.start()
 
     def _short_training_reason(self, recipe: Recipe) -> str:
@@ -172,10 +179,7 @@ class TrainingProcess:
         """Start a training that has no resume points. It stays alone if its job is refused."""
         self._directory.record_when_possible(run_events.LaterTrainingBegan())
         self._directory.remove_restart_files()
-        if self._record.shared:
-            shared = RunDirectory(Path(os.fsdecode(self._record.shared)))
-            with contextlib.suppress(StateDirError):
-                shared.record(run_events.ResumePointDiscarded())
+        self._discard_shared_resume_point()
         earlier = self._run.jobs[-1:] or (
             [RemoteJob.of_restart(self._directory)]
             if self._record.job and self._record.own_job is None
@@ -191,6 +195,12 @@ class TrainingProcess:
             print_stderr(f"warning: this training runs on {script_machine()} only: {error}")
             self._run.alone_reason = describe(error)
             training.stay_alone()
+
+    def _discard_shared_resume_point(self) -> None:
+        if self._record.shared:
+            shared = RunDirectory(Path(os.fsdecode(self._record.shared)))
+            with contextlib.suppress(StateDirError):
+                shared.record(run_events.ResumePointDiscarded())
 
     def _find_job(self, call: TrainingCall, recipe: Recipe) -> RemoteJob:
         job = RemoteJob.of_restart(self._directory)
@@ -248,6 +258,7 @@ class TrainingProcess:
             self._run.clock,
             EarlierTrainings(tuple(self._session.earlier_trainings), self._trained),
             self._execution.settings.is_inherited,
+            self._set_up_files,
         )
 
     def _check_restart(
@@ -278,6 +289,30 @@ class TrainingProcess:
             load_start(recipe, path)
             # No later comparison shows that these differ from the set-up's values.
             self._run.trained |= stored_parameters(recipe.module, path)
+
+    def _abort(self, recipe: Recipe, error: ProgramError) -> NoReturn:
+        """End a run with wrong weights, without the script's handlers, which might save them."""
+        try:
+            for stream in (sys.stdout, sys.stderr):
+                with contextlib.suppress(Exception):  # the script may have closed or replaced it
+                    stream.flush()
+            report_error(str(error), error.hint)
+            steps = recipe.settings.steps
+            with warning_on_failure("the run's checkpoints are not marked as unusable"):
+                job = describe_training(recipe, self._record.id, "", 0)
+                store_abortion(self._directory.state_dir, job, str(error))
+            # Other machines then know that the job's checkpoints are not the script's weights.
+            done = sum(
+                one.settings.first_step + one.followed_steps[1] for one in self._run.jobs[-1:]
+            )
+            self._directory.record_when_possible(run_events.OwnStepsCounted(OwnSteps(done, steps)))
+            self._discard_shared_resume_point()
+            self._execution.mark("failed")
+            self._execution.record_outcome(TrainingOutcome.EXITED | TrainingOutcome.JOB_FAILED)
+            for followed in self._run.jobs[-1:]:
+                followed.stop()
+        finally:
+            os._exit(Exit.FAILED)
 
     def _terminate(self, number: int, _frame: object) -> None:
         """Exit without ending the job: the machine may be shutting down."""

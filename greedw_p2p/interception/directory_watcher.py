@@ -33,6 +33,11 @@ class DirectoryWatcher:
         self._unwatched: set[str] = set()
         """The directories beyond the kernel's limits."""
 
+    @property
+    def is_complete(self) -> bool:
+        """False if a directory is beyond the kernel's limits."""
+        return not self._unwatched
+
     def watch(self, directory: str, name: str) -> None:
         """Report the changes in a directory under a name."""
         mask = FileEvent.CONTENT | FileEvent.POSSIBLE | FileEvent.NAME

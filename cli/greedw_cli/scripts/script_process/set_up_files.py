@@ -1,0 +1,106 @@
+"""The files that a script's set-up has read, which members must get as it has found them.
+
+The script keeps what it has read in memory, whereas each job repeats the set-up with the files that
+are sent later. Small files are therefore copied at the training call. A larger one that has changed
+since then prevents a job, unless it is a checkpoint: the job gets the script's weights anyway.
+"""
+
+import heapq
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from greedw_cli.jobs.program_start import BUNDLED_BYTES_MAX, PackedProgram
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping.bundle import FILES_MAX, Bundle
+from greedw_p2p.shipping.file_access import FileAccesses, FileRecorder
+from greedw_p2p.shipping.file_layout import FileLayout
+
+_CHECKPOINT_SUFFIXES: Final = (".ckpt", ".pt", ".pth", ".safetensors")
+_COPIED_BYTES_MAX: Final = 16 * BUNDLED_BYTES_MAX
+
+
+class SetUpFiles:
+    """The files of all training calls of a process. All paths are absolute."""
+
+    def __init__(self, recorder: FileRecorder) -> None:
+        self._recorder: Final = recorder
+        self._read_ns: Final[dict[str, int]] = {}
+        """The time of the training call that has followed each file's first read."""
+
+        self._used: Final = set[str]()
+        self._of_steps = set[str]()
+        self._copies: Final[dict[str, bytes]] = {}
+        self._sent: PackedProgram | None = None
+
+    def note_training_call(self) -> None:
+        """Take the files that have been used since the last training for those of the set-up."""
+        accesses = self._recorder.accesses
+        read = _absolute(accesses.read) - self._of_steps
+        self._used.update(read, _absolute(accesses.written | accesses.listed) - self._of_steps)
+        new = read - self._read_ns.keys()
+        self._read_ns.update(dict.fromkeys(new, time.time_ns()))
+        with self._recorder.ignoring_thread():
+            self._copy(new, accesses)
+
+    def note_training_end(self) -> None:
+        """Note that the other files so far have been used by the training."""
+        self._of_steps = _absolute(self._recorder.accesses.read) - self._used
+
+    def with_copies(self, bundle: Bundle, layout: FileLayout) -> Bundle:
+        """Return a bundle with the content that the set-up has read."""
+        copies = {layout.name_of(path): content for path, content in self._copies.items()}
+        files = {name: copies.get(name, content) for name, content in bundle.files.items()}
+        return Bundle(bundle.main, files)
+
+    def check_sent(self, program: PackedProgram) -> None:
+        """Raise ProgramError if a file without a copy has changed since the set-up has read it."""
+        self._sent = program
+        for path, read_ns in self._read_ns.copy().items():  # the script's thread may add some
+            if path.endswith((".py", *_CHECKPOINT_SUFFIXES)):
+                continue
+            name = program.layout.name_of(path) or ""
+            is_read_again = name in program.data.sizes or (
+                name in program.bundle.files and path not in self._copies
+            )
+            if is_read_again and _has_changed_since(path, read_ns):
+                raise ProgramError(
+                    f"{name} has changed since the script's set-up has read it, so the other "
+                    "machines cannot repeat that set-up",
+                    hint="to use them, write the new content to another file",
+                )
+
+    def can_resend(self, path: str) -> bool:
+        """Return whether a job would send a file's new content, which no set-up has used."""
+        if (sent := self._sent) is None or not os.path.isfile(path):
+            return False
+        name = sent.layout.name_of(path)
+        was_sent = name in sent.data.sizes or name in sent.bundle.files
+        # A selection takes any other changed file for an output.
+        is_input = path in _absolute(self._recorder.accesses.read)
+        return was_sent and is_input and path not in self._used
+
+    def _copy(self, paths: set[str], accesses: FileAccesses) -> None:
+        free_bytes = _COPIED_BYTES_MAX - sum(map(len, self._copies.values()))
+        data = (path for path in paths if not path.endswith(".py"))
+        for path in heapq.nsmallest(FILES_MAX, data, key=lambda one: one.count(os.sep)):
+            with suppress(OSError):
+                status = os.stat(path)
+                is_small = 0 < status.st_size <= min(BUNDLED_BYTES_MAX, free_bytes)
+                if is_small and not accesses.is_changed_by_run(status):
+                    self._copies[path] = Path(path).read_bytes()
+                    free_bytes -= status.st_size
+
+
+def _absolute(paths: frozenset[str]) -> set[str]:
+    """Convert the paths of a script's recorder, which are relative to the root or absolute."""
+    return {path if path.startswith(os.sep) else os.sep + path for path in paths}
+
+
+def _has_changed_since(path: str, time_ns: int) -> bool:
+    try:
+        return time_ns <= os.stat(path).st_mtime_ns <= time.time_ns()
+    except OSError:
+        return True
