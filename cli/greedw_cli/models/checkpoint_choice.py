@@ -15,6 +15,7 @@ from greedw_cli.models.own_trainings import (
     open_weights,
     own_trainings,
 )
+from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
@@ -81,6 +82,7 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
     for reason in damaged.values():
         print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
     state = loaded.job
+    OwnWeightFiles(directory, state.spec.run or state.spec.id).require_usable_states()
     # A job can be finished on its solo trainer before this machine has any checkpoint of it.
     for running in () if job else running_jobs(directory):
         if running != state.spec.id:
@@ -118,6 +120,7 @@ def _load_own_weights(
     directory: Path, training: OwnTraining, known: Sequence[JobStatus], *, is_named: bool
 ) -> LoadedCheckpoint:
     run, weights = training.run, training.weights
+    OwnWeightFiles(directory, run).require_usable_states()
     if weights is None or weights.error:
         raise DaemonError(
             f"the weights of {run} are not here: {training.absence}",

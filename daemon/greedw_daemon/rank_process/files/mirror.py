@@ -41,8 +41,8 @@ from greedw_daemon.rank_process.files.records import (
     SharedKind,
 )
 from greedw_daemon.rank_process.files.transfers import Content, Origin
-from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_p2p.disk_limit import require_room
+from greedw_p2p.interception.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.limits import MIB
 from greedw_p2p.shipping.file_layout import is_below

@@ -41,8 +41,8 @@ from greedw_daemon.rank_process.files.records import (
 )
 from greedw_daemon.rank_process.files.repeated_work import RepeatedWork
 from greedw_daemon.rank_process.launching.orders import LaunchFiles, LaunchOrder
-from greedw_daemon.system.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_daemon.system.proc_files import open_files
+from greedw_p2p.interception.directory_watcher import DirectoryWatcher, FileEvent
 from greedw_p2p.interception.policy import Use
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.file_layout import FileLayout
