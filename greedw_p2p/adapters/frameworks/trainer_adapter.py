@@ -342,8 +342,8 @@ class _TrainerAdapter:
             periods |= {int(steps)} if strategy == "steps" else set()
             periods |= {epoch} if strategy == "epoch" else set()
         for callback in self._trainer.callback_handler.callbacks:
-            hook = getattr(type(callback), "on_epoch_end", None)
-            if hook is not None and not hook.__module__.startswith("transformers."):
+            hooks = (getattr(type(callback), n, None) for n in ("on_epoch_begin", "on_epoch_end"))
+            if any(one and not one.__module__.startswith("transformers.") for one in hooks):
                 periods.add(epoch)
         has_scaler = self._trainer.accelerator.scaler is not None
         return ScriptSettings(
