@@ -21,6 +21,8 @@ from greedw_p2p.interception.watcher import PathWatcher
 
 GREEDW_MODULES: Final = frozenset({"greedw", "greedw_cli", "greedw_daemon", "greedw_p2p"})
 REPOSITORIES: Final = (".git", ".hg")
+SYSTEM_DIRECTORIES: Final = tuple(f"/{name}/" for name in ("dev", "proc", "sys"))
+"""Libraries read these directories, and a selection never has their files."""
 
 _STANDARD_LIBRARY: Final = os.path.join(os.path.dirname(inspect.__file__), "")
 _IMPORTERS: Final = ("importlib", "_frozen_importlib", "pkg_resources", "pkgutil")

@@ -3,6 +3,7 @@
 Each script runs under python and with forks in place of the cluster.
 """
 
+from importlib.util import find_spec
 from textwrap import dedent
 
 import pytest
@@ -38,13 +39,54 @@ class Data(torch.utils.data.Dataset):
         return torch.tensor([n / 320]), torch.tensor([float(label(n))])
 model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(Data(), 8)
 loss = lambda model, batch: weight() * (model(batch[0]) - batch[1]).square().mean()
+{training}
+print(f"{{model.bias.item():.6f}}")
+"""
+LOOP = """
 for step in greedw.train(model, loader, torch.optim.SGD(model.parameters(), 0.05), loss, epochs=3):
     if step.ends_epoch:
         print(f"{{model.bias.item():.6f}}")
     if step.number == {step}:
         {change}
-print(f"{{model.bias.item():.6f}}")
 """
+LIGHTNING = """
+import lightning.pytorch as pl
+class Task(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = model
+    def training_step(self, batch):
+        return loss(self.net, batch)
+    def configure_optimizers(self):
+        return torch.optim.SGD(model.parameters(), 0.05)
+    def on_train_batch_end(self, *_):
+        if self.global_step == {step}:
+            {change}
+pl.Trainer(accelerator="cpu", max_epochs=3, logger=False, enable_checkpointing=False,
+           enable_progress_bar=False, enable_model_summary=False).fit(Task(), loader)
+"""
+TRAINER = """
+import transformers as t
+class Task(t.Trainer):
+    def compute_loss(self, model, inputs, **_):
+        return loss(model, inputs["pair"])
+class Changes(t.TrainerCallback):
+    def on_epoch_begin(self, args, state, control, **_):
+        if state.global_step == {step}:
+            {change}
+options = t.TrainingArguments("out", num_train_epochs=3, learning_rate=0.05, use_cpu=True,
+    optim="sgd", save_strategy="no", report_to="none", disable_tqdm=True,
+    remove_unused_columns=False)
+trainer = Task(model, options, lambda rows: dict(pair=torch.utils.data.default_collate(rows)),
+    Data(), callbacks=[Changes()])
+trainer.remove_callback(t.PrinterCallback)
+trainer.train()
+"""
+TRAININGS = {
+    "torch._dynamo": LOOP,
+    "lightning.pytorch": LIGHTNING,
+    "transformers.trainer": TRAINER,
+}
 PER_SAMPLE = """
     per_sample("data/{group}/{n}.txt")
     label = lambda n: int(Path(f"data/{n // 10}/{n}.txt").read_text())
@@ -188,13 +230,16 @@ HARMLESS = {
 def run(call, tmp_path):
     """Return the outputs with jobs and under python, the warnings, and each job's steps."""
 
-    def run_both(set_up, change, step, own_steps=0):
+    def run_both(set_up, change, step, own_steps=0, package="torch._dynamo"):
+        if not find_spec(package.partition(".")[0]):
+            pytest.skip("pip install -r tests/frameworks.txt")
+        training = TRAININGS[package].format(change=change, step=step)
         results = []
         for has_jobs in True, False:
             (script := tmp_path / str(has_jobs) / "script.py").parent.mkdir()
-            script.write_text(SCRIPT.format(set_up=dedent(set_up), change=change, step=step))
+            script.write_text(SCRIPT.format(set_up=dedent(set_up), training=training))
             options = {"has_jobs": has_jobs, "own_steps": own_steps}
-            results.append(call(printed_in_fork, "torch._dynamo", script, **options))
+            results.append(call(printed_in_fork, package, script, **options))
         (output, warnings, jobs), (expected, _, _) = results
         return output, expected, "\n".join(warnings), jobs
 
@@ -217,6 +262,30 @@ def test_steps_before_a_write_between_kept_steps_get_the_earlier_content(run, na
     assert_same_output(output, expected)
     assert "the script has changed the file" in warnings
     assert jobs[0] == set(range(1, 2 * EPOCH))
+
+
+@pytest.mark.parametrize(
+    ("package", "name", "step"),
+    [
+        ("lightning.pytorch", "one of many", EPOCH + 5),
+        ("lightning.pytorch", "large array", EPOCH),
+        ("transformers.trainer", "subprocess, one of many", EPOCH),
+        ("transformers.trainer", "list of dicts", EPOCH),
+    ],
+)
+def test_hook_of_a_framework_may_change_the_data(run, package, name, step):
+    output, expected, warnings, _ = run(*CHANGES[name], step, package=package)
+
+    assert_same_output(output, expected)
+    assert f"after step {step} the script has changed" in warnings
+
+
+@pytest.mark.parametrize("package", ["lightning.pytorch", "transformers.trainer"])
+def test_hook_of_a_framework_may_write_outputs(run, package):
+    output, expected, warnings, jobs = run(*HARMLESS["outputs"], EPOCH, package=package)
+
+    assert_same_output(output, expected)
+    assert (warnings, jobs) == ("", [ALL_STEPS])
 
 
 @pytest.mark.parametrize("buffer", ["bytearray(320)", 'array.array("i", OLD)'])

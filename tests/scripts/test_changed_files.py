@@ -44,7 +44,7 @@ def run(greedw, pair):
         source = SCRIPT.format(set_up=set_up, label=label, change=change, step=step)
         Path("script.py").write_text(source)
         Path("labels.bin").write_bytes(bytes(320 + padding))
-        Path("../alone").mkdir()
+        Path("../alone").mkdir(exist_ok=True)
         shutil.copy("labels.bin", "../alone")
         expected = Reference.start("script.py", "../alone").output()
         words = "run", "--state-dir", pair.first.state_dir, "--together", "script.py"
@@ -75,6 +75,21 @@ def test_further_job_repeats_the_set_up_only_with_the_earlier_content(run, paddi
     assert_same_output(done.out, expected)
     assert (FURTHER_JOB in done.err) == (not padding), done
     assert ("labels.bin has changed since the script's set-up" in done.err) == bool(padding)
+
+
+def test_outputs_of_an_earlier_run_that_the_set_up_reads_prevent_no_job(run):
+    for directory in "logs", "../alone/logs":
+        Path(directory).mkdir(parents=True)
+        Path(directory, "metrics.csv").touch()
+        Path(directory, "model.pt").write_bytes(bytes(2**21))
+    set_up = "old = {one: one.read_bytes() for one in Path('logs').iterdir()}"
+    change = "[one.write_text('new') for one in old]; scale = 2"
+
+    done, expected = run(set_up, "n % 2", change)
+
+    assert_same_output(done.out, expected)
+    assert FURTHER_JOB in done.err, done
+    assert "the file" not in done.err
 
 
 def test_aborted_run_runs_no_handler_and_cannot_be_resumed_or_exported(run, greedw, pair):

@@ -3,33 +3,23 @@
 import io
 import mmap
 import os
-import stat
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import Any, Final
 
 import numpy as np
+import psutil
 
 from greedw_p2p.adapters.checks.failed_checks import attempt
 from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.adapters.script_code.origins import package_of
 
-_DESCRIPTORS: Final = "/proc/self/fd"
 _STANDARD_STREAMS: Final = 3
 
 
-def open_files() -> Iterator[tuple[str, int]]:
-    """Yield the path and the access mode of each descriptor of a regular file."""
-    for number in os.listdir(_DESCRIPTORS):
-        link = os.path.join(_DESCRIPTORS, number)
-        with suppress(OSError):  # it has been closed
-            status, permissions = os.stat(link), os.lstat(link).st_mode
-            if int(number) < _STANDARD_STREAMS or not stat.S_ISREG(status.st_mode):
-                continue
-            if not permissions & stat.S_IWUSR:
-                yield os.readlink(link), os.O_RDONLY
-            else:
-                yield os.readlink(link), os.O_RDWR if permissions & stat.S_IRUSR else os.O_WRONLY
+def open_files() -> list[tuple[str, int]]:
+    """Return the path and the access mode of each descriptor of a regular file."""
+    found: Any = psutil.Process().open_files()
+    return [(one.path, one.flags & os.O_ACCMODE) for one in found if one.fd >= _STANDARD_STREAMS]
 
 
 def files_of_handles(values: Iterable[object]) -> Iterator[str]:
@@ -42,16 +32,19 @@ def files_of_handles(values: Iterable[object]) -> Iterator[str]:
             yield from found
 
 
+def _paths_of_descriptor(descriptor: int) -> list[str]:
+    return [one.path for one in psutil.Process().open_files() if one.fd == descriptor]
+
+
 def _files_of(value: Any) -> list[str]:  # noqa: ANN401, PLR0911
     if is_a(value, np.memmap):
         return [os.fspath(value.filename)]
     if is_a(value, io.IOBase):
-        return [os.readlink(f"{_DESCRIPTORS}/{value.fileno()}")] if value.readable() else []
+        return _paths_of_descriptor(value.fileno()) if value.readable() else []
     if is_a(value, mmap.mmap):
         address = np.frombuffer(value, np.uint8, 1).ctypes.data
-        with open("/proc/self/maps", encoding="utf-8", errors="surrogateescape") as maps:
-            rows = [line.rstrip("\n").split(maxsplit=5) for line in maps]
-        return [row[5] for row in rows if int(row[0].partition("-")[0], 16) == address]
+        maps: Any = psutil.Process().memory_maps(grouped=False)
+        return [one.path for one in maps if int(one.addr.partition("-")[0], 16) == address]
     match package_of(value):
         case "h5py":
             return [value.file.filename]

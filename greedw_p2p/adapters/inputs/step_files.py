@@ -33,7 +33,7 @@ from greedw_p2p.adapters.inputs.sample_directories import SampleDirectories
 from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.limits import MIB
 from greedw_p2p.program_errors import format_names
-from greedw_p2p.shipping.file_access import PathUser, is_library_path, path_user
+from greedw_p2p.shipping.file_access import SYSTEM_DIRECTORIES, PathUser, is_library_path, path_user
 from greedw_p2p.shipping.file_layout import is_within
 
 _HASHED_BYTES_MAX: Final = 4 * MIB
@@ -42,7 +42,6 @@ _HASHED_BYTES_MAX: Final = 4 * MIB
 _COPIED_BYTES_MAX: Final = 32 * MIB
 """The total size of the copies from which steps can be computed again after an unnoticed write."""
 
-_SYSTEM: Final = ("/proc/", "/sys/")
 _IGNORED_SUFFIXES: Final = (".py", ".pyc", ".lock", "-lock", "lock.mdb", "-shm", " (deleted)")
 """Members run the source that was sent, and even readers write to a database's lock files."""
 
@@ -245,7 +244,7 @@ class StepFiles:
                 file.digest = _digest_of(path) if file.digest is None else file.digest
             else:
                 with suppress(OSError), open(path, "rb") as opened:
-                    os.fdatasync(opened)
+                    os.fsync(opened)
 
 
 @contextmanager
@@ -270,9 +269,9 @@ def describe_files(paths: Iterable[str]) -> str:
 
 
 def _is_ignored(path: str) -> bool:
-    is_device = path.startswith("/dev/") and not path.startswith("/dev/shm/")  # noqa: S108
-    is_system = is_device or path.startswith(_SYSTEM) or is_library_path(path + os.sep)
-    return is_system or path.endswith(_IGNORED_SUFFIXES) or "\0" in path
+    is_system = path.startswith(SYSTEM_DIRECTORIES) and not path.startswith("/dev/shm/")  # noqa: S108
+    is_library = is_library_path(path + os.sep)
+    return is_system or is_library or path.endswith(_IGNORED_SUFFIXES) or "\0" in path
 
 
 def _is_in_working_directory(path: str) -> bool:

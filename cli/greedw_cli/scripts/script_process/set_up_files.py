@@ -9,16 +9,18 @@ import heapq
 import os
 import time
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from greedw_cli.jobs.program_start import BUNDLED_BYTES_MAX, PackedProgram
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.shipping.bundle import FILES_MAX, Bundle
-from greedw_p2p.shipping.file_access import FileAccesses, FileRecorder
-from greedw_p2p.shipping.file_layout import FileLayout
+from greedw_p2p.shipping.file_access import SYSTEM_DIRECTORIES, FileRecorder
 
-_CHECKPOINT_SUFFIXES: Final = (".ckpt", ".pt", ".pth", ".safetensors")
+_EXEMPT_SUFFIXES: Final = (".py", ".ckpt", ".pt", ".pth", ".safetensors")
+"""Checkpoints, and the source, which a job gets as the script runs it."""
+
 _COPIED_BYTES_MAX: Final = 16 * BUNDLED_BYTES_MAX
 
 
@@ -43,29 +45,32 @@ class SetUpFiles:
         new = read - self._read_ns.keys()
         self._read_ns.update(dict.fromkeys(new, time.time_ns()))
         with self._recorder.ignoring_thread():
-            self._copy(new, accesses)
+            self._copy(new)
 
     def note_training_end(self) -> None:
         """Note that the other files so far have been used by the training."""
         self._of_steps = _absolute(self._recorder.accesses.read) - self._used
 
-    def with_copies(self, bundle: Bundle, layout: FileLayout) -> Bundle:
-        """Return a bundle with the content that the set-up has read."""
-        copies = {layout.name_of(path): content for path, content in self._copies.items()}
-        files = {name: copies.get(name, content) for name, content in bundle.files.items()}
-        return Bundle(bundle.main, files)
+    def with_copies(self, program: PackedProgram) -> PackedProgram:
+        """Return a program whose small files have the content that the set-up has read."""
+        files, sizes = dict(program.bundle.files), dict(program.data.sizes)
+        for path, content in self._copies.copy().items():  # the script's thread may add some
+            name = program.layout.name_of(path) or ""
+            if name in files or (name in sizes and _has_changed_since(path, self._read_ns[path])):
+                files[name] = content
+                sizes.pop(name, None)
+        bundle = Bundle(program.bundle.main, files)
+        return replace(program, bundle=bundle, data=replace(program.data, sizes=sizes))
 
     def check_sent(self, program: PackedProgram) -> None:
         """Raise ProgramError if a file without a copy has changed since the set-up has read it."""
         self._sent = program
-        for path, read_ns in self._read_ns.copy().items():  # the script's thread may add some
-            if path.endswith((".py", *_CHECKPOINT_SUFFIXES)):
+        for path, read_ns in self._read_ns.copy().items():
+            if path.endswith(_EXEMPT_SUFFIXES) or not _has_changed_since(path, read_ns):
                 continue
             name = program.layout.name_of(path) or ""
-            is_read_again = name in program.data.sizes or (
-                name in program.bundle.files and path not in self._copies
-            )
-            if is_read_again and _has_changed_since(path, read_ns):
+            is_bundled = name in program.bundle.files
+            if name in program.data.sizes or (is_bundled and path not in self._copies):
                 raise ProgramError(
                     f"{name} has changed since the script's set-up has read it, so the other "
                     "machines cannot repeat that set-up",
@@ -82,16 +87,14 @@ class SetUpFiles:
         is_input = path in _absolute(self._recorder.accesses.read)
         return was_sent and is_input and path not in self._used
 
-    def _copy(self, paths: set[str], accesses: FileAccesses) -> None:
+    def _copy(self, paths: set[str]) -> None:
         free_bytes = _COPIED_BYTES_MAX - sum(map(len, self._copies.values()))
-        data = (path for path in paths if not path.endswith(".py"))
+        data = (p for p in paths if not (p.endswith(".py") or p.startswith(SYSTEM_DIRECTORIES)))
         for path in heapq.nsmallest(FILES_MAX, data, key=lambda one: one.count(os.sep)):
             with suppress(OSError):
-                status = os.stat(path)
-                is_small = 0 < status.st_size <= min(BUNDLED_BYTES_MAX, free_bytes)
-                if is_small and not accesses.is_changed_by_run(status):
+                if (size := os.stat(path).st_size) <= min(BUNDLED_BYTES_MAX, free_bytes):
                     self._copies[path] = Path(path).read_bytes()
-                    free_bytes -= status.st_size
+                    free_bytes -= size
 
 
 def _absolute(paths: frozenset[str]) -> set[str]:

@@ -43,7 +43,7 @@ from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.bundle import Bundle, collect
 from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.file_access import FileRecorder
+from greedw_p2p.shipping.file_access import SYSTEM_DIRECTORIES, FileRecorder
 from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
 from greedw_p2p.shipping.package_listing import list_packages
 from greedw_p2p.shipping.script_files import (
@@ -56,9 +56,6 @@ from greedw_p2p.shipping.script_imports import script_imports
 
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
-
-_SYSTEM: Final = tuple(f"/{name}/" for name in ("dev", "proc", "sys"))
-"""Libraries read these directories in a first step, and a selection never has their files."""
 
 _QUEUE_WAIT: Final = "a place in the queue, which is full"
 _QUEUE_POLL_S: Final = 2.0
@@ -94,7 +91,7 @@ class PackedJob:
         """Return whether the script has since used a file that the job would now include."""
         sent = self.selection
         paths = (os.path.join(os.sep, path) for path in _used(later) - _used(self.use))
-        new = [path for path in paths if not (path.startswith(_SYSTEM) or _has(sent, path))]
+        new = [one for one in paths if not (one.startswith(SYSTEM_DIRECTORIES) or _has(sent, one))]
         new_modules = filter(is_own_module, set(later.modules).difference(self.use.modules))
         files = (str(vars(sys.modules[name]).get("__file__")) for name in new_modules)
         new += (path for path in files if not _has(sent, path))
@@ -247,7 +244,7 @@ class ScriptSubmission:
             with suppress(ProgramError, DaemonError):
                 self._record_variables(self._launch_settings(collect(use.file), use.working))
         selection = select_script_files(use)
-        program = self._pack(snapshot, selection)
+        program = self.set_up.with_copies(self._pack(snapshot, selection))
         self._record_variables(program.launch)
         if not self._record.program and (
             note := program.shell_note(
@@ -349,7 +346,7 @@ class ScriptSubmission:
             order=snapshot.order,
         )
         return PackedProgram(
-            self.set_up.with_copies(bundle, files.layout),
+            bundle,
             settings,
             data,
             packages,
