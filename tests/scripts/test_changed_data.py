@@ -147,6 +147,8 @@ UNANNOUNCED = {
         'os.utime("labels.bin", (1, 1)); os.utime("new.bin", (1, 1))',
         'os.system("cp -p new.bin labels.bin")',
     ),
+    "subprocess creates": (INTERCEPTED["appears"][0], 'os.system("touch on")'),
+    "subprocess removes": (INTERCEPTED["removed"][0], 'os.system("rm new.bin")'),
     "earlier handle": ('out = open("labels.bin", "r+b", 0)', "out.write(NEW)"),
     "earlier map": ('out = np.memmap("labels.bin"); out[0] = 0', "out[301] = 9"),
 }
@@ -200,6 +202,10 @@ HARMLESS = {
     "database of an experiment": (
         'db = sqlite3.connect("runs.db", isolation_level=None); db.execute("create table t(n)")',
         'db.execute("insert into t values (1)")',
+    ),
+    "flag of this machine": (
+        'FLAG = "../slow"; Path(FLAG).touch(); weight = lambda: 1 + 0 * os.path.exists(FLAG)',
+        'os.system("rm ../slow")',
     ),
     "backup": ("", 'shutil.copy("labels.bin", "copy"); os.system("ln labels.bin link")'),
     "cache": (

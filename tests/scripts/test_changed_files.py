@@ -98,6 +98,7 @@ def test_aborted_run_runs_no_handler_and_cannot_be_resumed_or_exported(run, gree
     assert (done.code, done.out) == (1, ""), done
     assert "error: between the steps 5 and 10 the script has changed table" in done.err
     assert "Traceback" not in done.err
+    assert "greedw resume" not in done.err
     name = re.findall(r"script-\w+", done.err)[0]
     export = ["export", "-o", "out.pt"]
     for words in ["resume"], ["resume", name], export, [*export, name]:

@@ -68,6 +68,11 @@ class OwnWeightFiles:
         except (OSError, MalformedMessageError):
             return None
 
+    @property
+    def is_aborted(self) -> bool:
+        """Whether the run has been aborted."""
+        return (weights := self.read()) is not None and weights.is_aborted
+
     def require_usable_states(self) -> None:
         """Raise DaemonError if the run has been aborted."""
         if (weights := self.read()) is not None and weights.is_aborted:

@@ -40,8 +40,8 @@ class _Redirection(FilePolicy):
 
 
 @contextmanager
-def reading_earlier_files(contents: Mapping[str, bytes]) -> Generator[list[str]]:
-    """Return a context in which some paths have these contents.
+def reading_earlier_files(contents: Mapping[str, bytes | None]) -> Generator[list[str]]:
+    """Return a context in which some paths have these contents, or with None are missing.
 
     Its list has the paths that a function has opened without the interceptor, as ``io.FileIO``
     does. Those reads have got the current content.
@@ -56,7 +56,8 @@ def reading_earlier_files(contents: Mapping[str, bytes]) -> Generator[list[str]]
             for number, path in enumerate(contents)
         }
         for path, copy in copies.items():
-            Path(copy).write_bytes(contents[path])
+            if (content := contents[path]) is not None:
+                Path(copy).write_bytes(content)
         interceptor.add(redirection := _Redirection(copies))
         stack.callback(interceptor.remove, redirection)
         stack.enter_context(reporting_file_uses(redirection.note, frozenset()))

@@ -5,8 +5,12 @@ that the script only writes, such as a checkpoint or a log. A file counts as rea
 
 1. some observed samples or an observed loss open it or look for it, and do not write it;
 2. it is similar to the files of those samples (``sample_directories.py``);
-3. the step's own code names a variable with its path; or
+3. the step's own code names a variable with its path, in the working directory; or
 4. the process has it open for reading only, or the step can reach its handle (``open_files.py``).
+
+A *local* file does not count, because each machine has its own, such as a flag that slows a machine
+down: it is outside the working directory, and either hidden or only looked for by every sample or
+by the loss.
 
 Each check compares the status of these files, except the similar ones, whose events it reads.
 """
@@ -95,8 +99,10 @@ class StepFiles:
         self.changed: Final = set[str]()
         """The paths that ``poll`` has found since ``start``."""
 
-        self._copies: Final[dict[str, bytes]] = {}
-        """The members' content of the small files that steps open."""
+        self._copies: Final[dict[str, bytes | None]] = {}
+        """The members' content of the small files that steps use; None for a missing one."""
+
+        self._opened: Final = set[str]()
 
         self._files: Final[dict[str, _File]] = {}
         self._real_paths: Final[dict[str, _File]] = {}
@@ -131,7 +137,7 @@ class StepFiles:
             set(map(os.path.realpath, listed)),
             set(map(os.path.realpath, read)),
         )
-        for path in read - cached:
+        for path in read - cached - (_local_files(uses) - varying):
             self._add(path)
         for path in {*listed, *map(os.path.dirname, varying - cached)}:
             if not os.path.exists(path):  # the kernel cannot watch it yet
@@ -148,13 +154,14 @@ class StepFiles:
             return
         self._note_writes(uses)
         caches = set(map(os.path.dirname, self._written))
-        known = set(self._files)
+        known, local = set(self._files), _local_files(uses)
         for path, use in uses:
             is_cached = os.path.dirname(path) in caches and not _is_in_working_directory(path)
-            if use is not FileUse.LIST and not (is_cached or os.path.isdir(path)):
+            if use is not FileUse.LIST and not (is_cached or path in local or os.path.isdir(path)):
                 self._add(path)
         for path in filter(os.path.isfile, map(os.path.abspath, _paths_among(named))):
-            self._add(path)
+            if is_within(path, os.getcwd()):
+                self._add(path)
         for path in filter(os.path.isfile, map(os.path.abspath, files_of_handles(reached))):
             self._add(path, is_only_held=True)
         for path in self._files.keys() - known:  # the script may have taken a step since ``start``
@@ -171,10 +178,21 @@ class StepFiles:
         self.changed.update(found)
         return found
 
-    def earlier_contents(self) -> dict[str, bytes]:
+    def earlier_contents(self) -> dict[str, bytes | None]:
         """Return the members' content of the changed files that a step can read from a copy."""
         changed = set(map(os.path.realpath, self.changed)) - self._held
-        return {p: one for p, one in self._copies.items() if os.path.realpath(p) in changed}
+
+        def is_complete(path: str, content: bytes | None) -> bool:
+            """A listing shows a new or removed file, and native code may open a tested one."""
+            if (content is None) == os.path.exists(path):
+                return not self._directories.includes(os.path.realpath(path))
+            return path in self._opened
+
+        return {
+            path: content
+            for path, content in self._copies.items()
+            if os.path.realpath(path) in changed and is_complete(path, content)
+        }
 
     def intercepting_writes(self, on_write: Callable[[str], None]) -> AbstractContextManager[None]:
         """Return a context that reports the path before this thread changes one of the files."""
@@ -195,6 +213,7 @@ class StepFiles:
         for known in self.changed, self._copies, self._files, self._real_paths, self._written:
             known.clear()
         self._held.clear()
+        self._opened.clear()
         self._started_ns = None
 
     def _is_affected(self, path: str, use: FileUse) -> bool:
@@ -222,12 +241,13 @@ class StepFiles:
                 self._real_paths[one] = file
 
     def _copy(self, uses: FileUses) -> None:
-        free_bytes = _COPIED_BYTES_MAX - sum(map(len, self._copies.values()))
-        opened = {path for path, use in uses if use in {FileUse.READ, FileUse.OPEN_WRITABLE}}
-        for path in sorted(opened & self._files.keys()):
-            if (
-                version := self._files[path].version
-            ) is not None and 0 < version.size <= free_bytes:
+        free_bytes = _COPIED_BYTES_MAX - sum(len(one or b"") for one in self._copies.values())
+        used = {path for path, use in uses if use is not FileUse.LIST} & self._files.keys()
+        self._opened.update(path for path, use in uses if use is not FileUse.TEST)
+        for path in sorted(used):
+            if (version := self._files[path].version) is None:
+                self._copies[path] = None
+            elif version.size <= free_bytes and os.path.isfile(path):
                 with suppress(OSError):
                     self._copies[path] = Path(path).read_bytes()
                     free_bytes -= version.size
@@ -272,6 +292,12 @@ def _is_ignored(path: str) -> bool:
     is_system = path.startswith(SYSTEM_DIRECTORIES) and not path.startswith("/dev/shm/")  # noqa: S108
     is_library = is_library_path(path + os.sep)
     return is_system or is_library or path.endswith(_IGNORED_SUFFIXES) or "\0" in path
+
+
+def _local_files(uses: FileUses) -> set[str]:
+    opened = {path for path, use in uses if use is not FileUse.TEST}
+    outside = {path for path, _ in uses if not is_within(path, os.getcwd())}
+    return {one for one in outside if one not in opened or os.path.basename(one).startswith(".")}
 
 
 def _is_in_working_directory(path: str) -> bool:

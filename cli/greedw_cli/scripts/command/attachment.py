@@ -16,6 +16,7 @@ from greedw_cli.scripts.command.follower import Follower
 from greedw_cli.scripts.interrupt_request import InterruptRequest
 from greedw_cli.scripts.script_input import forward_input
 from greedw_cli.waiting import reporting_wait
+from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
@@ -158,7 +159,7 @@ class Attachment(Follower):
         record = self._directory.read()
         can_continue = not self._directory.is_closed()
         if record.exit_code is not None:
-            if can_continue:
+            if can_continue and not OwnWeightFiles(self._directory.state_dir, record.id).is_aborted:
                 print_stderr(
                     f"To retry the submitted script after step {record.resume_step:,}: "
                     f"greedw resume {record.id}"
