@@ -20,6 +20,7 @@ from greedw_cli.models.own_trainings import (
     own_trainings,
     run_times,
 )
+from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.checkpoints.store import READ_ATTEMPTS, STATE, CheckpointStore, StoredCheckpoint
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
@@ -89,6 +90,8 @@ def load_checkpoint(directory: Path, job: str | None) -> LoadedCheckpoint:
         loaded = _load_newest(store, ResumeRequest(job=chosen or ""), damaged)
         for reason in damaged.values():
             print_stderr(f"warning: skipped a damaged checkpoint: {reason}")
+        spec = loaded.job.spec
+        OwnWeightFiles(directory, spec.run or spec.id).require_usable_states()
         outdated = list(_newer_weights(directory, loaded.job, known, trainings))
         remarks = list(unfinished_warnings(loaded.job, known))
     if not job:
@@ -174,6 +177,7 @@ def _has_overtaken(job: JobState, training: OwnTraining) -> bool:
 
 def _load_own_weights(directory: Path, training: OwnTraining) -> LoadedCheckpoint:
     run, weights = training.run, training.weights
+    OwnWeightFiles(directory, run).require_usable_states()
     if weights is None or weights.error:
         raise DaemonError(
             f"the weights of {run} are not here: {training.absence}",
