@@ -29,6 +29,7 @@ PROGRAMS = (
 )
 SCRIPTS = (
     "scripts adapters cli/scripts description pytorch runs slurm stored/test_stored_runs.py"
+    " stored/test_stored_texts.py"
     " stored/test_stored_hand_over.py whole_runs/test_*training*.py whole_runs/test_device_owner.py"
 )
 RANKS = (

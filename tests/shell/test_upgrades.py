@@ -250,6 +250,8 @@ def add_own_schedule(sample, release):
 @pytest.mark.parametrize(
     ("version", "schedule"),
     [
+        ("0.8.0", "none"),
+        ("0.8.0", "own"),
         ("0.7.0", "none"),
         ("0.7.0", "own"),
         ("0.6.0", "none"),
@@ -350,7 +352,7 @@ def wait_for_samples(cluster, job):
     cluster.wait_for(lambda: set(samples() - before) == set(cluster.daemons), UPGRADE_S, what)
 
 
-@pytest.mark.parametrize("version", ["0.7.0", "0.6.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.8.0", "0.7.0", "0.6.0", "0.5.0"])
 def test_upgrade_keeps_a_running_job_on_both_members(released_pair, greedw):
     cluster, upgrade = released_pair
     a = cluster.first
@@ -394,7 +396,7 @@ print("after the gate")
 """
 
 
-@pytest.mark.parametrize("version", ["0.7.0"])
+@pytest.mark.parametrize("version", ["0.8.0", "0.7.0"])
 def test_upgrade_keeps_a_running_and_a_queued_whole_run(released_pair, greedw, tmp_path):
     cluster, upgrade = released_pair
     a = cluster.first
@@ -448,7 +450,7 @@ def test_upgrade_keeps_a_running_and_a_queued_whole_run(released_pair, greedw, t
 
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 @pytest.mark.parametrize("case", ["before", "after"])
-@pytest.mark.parametrize("version", ["0.7.0", "0.6.0", "0.5.0"])
+@pytest.mark.parametrize("version", ["0.8.0", "0.7.0", "0.6.0", "0.5.0"])
 def test_upgrade_keeps_a_script_before_and_after_its_hand_over(
     released_pair, tmp_path, version, case
 ):
@@ -719,8 +721,9 @@ for name in ("lightning.pytorch", "transformers.trainer"):
 @pytest.mark.skipif(
     not all(map(find_spec, ("lightning", "transformers"))), reason="needs the frameworks"
 )
-def test_running_script_of_0_7_0_gets_the_current_adapters_after_an_upgrade(pytestconfig, tmp_path):
-    output = output_after_upgrade("0.7.0", LATE_REAL_FRAMEWORKS, pytestconfig, tmp_path)
+@pytest.mark.parametrize("version", ["0.8.0", "0.7.0"])
+def test_running_script_gets_the_current_adapters_after_an_upgrade(version, pytestconfig, tmp_path):
+    output = output_after_upgrade(version, LATE_REAL_FRAMEWORKS, pytestconfig, tmp_path)
 
     assert output.count("has an adapter: True") == 2, output
     assert "upgraded before this script imported" not in output

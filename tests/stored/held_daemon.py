@@ -51,7 +51,7 @@ def run_daemon():
     service.orders_for = lambda *arguments: tuple(
         order for order in orders_for(*arguments) if case_of(order) != "offered"
     )
-    hold(RunPreparer, "_provide_project", lambda _, order: case_of(order) == "receiving")
+    hold(RunPreparer, "_provide_project", lambda _, order, _turn: case_of(order) == "receiving")
     hold(
         ResultDownload,
         "_complete",

@@ -54,6 +54,11 @@ HAND_OVER_CASES = ("before", "after")
 
 HANDED_OVER = "The job continues the training after step"
 
+TEXT_EPOCHS = {"finished": 2, "interrupted": 30}
+"""The runs of the sample in texts/, in order of submission."""
+
+JOINED_BATCHES = "a pass has joined batches"
+
 AUTO_OPTIONS = ("--batch", 8, "--lr", 0.01, "--local-steps", "auto")
 
 _EMULATE = """
@@ -208,6 +213,7 @@ def main():
         "auto": run_auto,
         "ranks": run_ranks,
         "hand-over": run_hand_overs,
+        "texts": run_texts,
     }
     kinds = parser.add_mutually_exclusive_group()
     for kind in scenarios:
@@ -500,6 +506,40 @@ def interrupt_script(release, case):
     return status["runs"][0]
 
 
+def run_texts(release):
+    """Finish a script whose texts are regrouped, and cut the power during another one."""
+    write_project(release.sample / "project", "texts.py")
+    pauses = release.sample.parent / "pauses"
+    pauses.mkdir()
+    (pauses / "slow").touch()
+    first, _ = release.form_pair()
+
+    def start(case):
+        return release.start_script(first, "--together", "texts.py", case, TEXT_EPOCHS[case])
+
+    def regrouped_jobs():
+        logs = "".join(log.read_text() for log in release.sample.parent.glob("*.log"))
+        reports = "".join(line for line in logs.splitlines() if JOINED_BATCHES in line)
+        return [job for job in release.run_json(first, "jobs")["jobs"] if job["id"] in reports]
+
+    def has_printed_epoch_3():
+        outputs = (release.sample / first).glob("runs/*/stdout")
+        return any("epoch 3 " in output.read_text() for output in outputs)
+
+    assert start("finished").wait(WAIT_S) == 0
+    start("interrupted")
+    wait_for(has_printed_epoch_3)
+    wait_for(lambda: len(list((release.sample / first).glob("checkpoints/*/"))) == 2)
+    jobs = {job["state"]: job for job in regrouped_jobs()}
+    release.cut_power()
+    assert jobs.keys() == {"finished", "running"}, f"only these jobs were regrouped: {jobs}"
+    recorded = {"finished": jobs["finished"], "interrupted": jobs["running"]}
+    (release.sample / "jobs.json").write_text(json.dumps(recorded, indent=2) + "\n")
+    shutil.rmtree(pauses)
+    record_expected(release, "texts.py", TEXT_EPOCHS)
+    prune(release, (first,))
+
+
 def record_expected(release, script, epochs_by_case):
     """Record a script's output and weights under ``python``."""
     expected = write_project(release.sample / "expected", script)
@@ -515,7 +555,13 @@ def write_project(directory, script):
     """Create a directory with a training script and its data, and return it."""
     directory.mkdir()
     shutil.copy(HERE / "programs" / script, directory)
-    points = np.random.default_rng(1).normal(size=(200, 4))
+    random = np.random.default_rng(1)
+    if script == "texts.py":
+        lengths = np.minimum(2 + random.lognormal(2.3, 0.8, 160).astype(int), 60)
+        texts = (" ".join(map(str, random.integers(1, 30, length))) for length in lengths)
+        (directory / "texts.txt").write_text("\n".join(texts) + "\n")
+        return directory
+    points = random.normal(size=(200, 4))
     labels = points[:, 0] * points[:, 1] > 0
     np.savetxt(directory / "points.txt", np.column_stack((points, labels)), "%.3f")
     return directory

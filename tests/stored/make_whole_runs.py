@@ -84,7 +84,8 @@ def run_whole(release):
     assert (project / "greedw-runs" / ids["applying"] / ".plan").exists()
     assert read_phases(release) == {case: [ids[case], *PHASES[case]] for case in PHASES}
     listed = {run["id"]: run for run in statuses[ORIGIN]["runs"]}
-    strays = (sample / HOST).rglob("artifacts/stray/artifact.txt")
+    artifact = "artifacts/stray/artifact.txt"
+    strays = () if (project / artifact).exists() else (sample / HOST).rglob(artifact)
     recorded = {
         "listening": {name: status["listening"] for name, status in statuses.items()},
         "runs": {case: listed[run] for case, run in ids.items()},

@@ -18,7 +18,8 @@ from .archives import unpack
 from .fixed_location import LOCATION, NoNamespacesError, mounted
 from .make_whole_runs import EARLIER_MODEL, HOST, ORIGIN, PHASES
 
-SAMPLES = sorted((Path(__file__).parent / "whole-runs").glob("*.tar.xz"))
+SAMPLES = sorted((Path(__file__).parent / "whole-runs").glob("*.tar.xz"), reverse=True)
+WITH_STRAY_FILE = Path(__file__).parent / "whole-runs" / "0.7.0.tar.xz"
 MOUNTED = LOCATION / "sample"
 WAIT_S = 180.0
 
@@ -110,7 +111,7 @@ def complete_results(case, start):
     return {"checkpoint.txt": f"{start}\n", "model.txt": f"model of {case} from start {start}\n"}
 
 
-@pytest.mark.boundary
+@pytest.mark.boundary(cases=1)
 def test_every_run_is_listed_as_before_and_has_ended(sample):
     listed = {run["id"]: run for run in sample.greedw("status", "--json").json()["runs"]}
     assert listed.keys() == set(sample.ids.values())
@@ -126,17 +127,22 @@ def test_every_run_is_listed_as_before_and_has_ended(sample):
     assert endings == dict.fromkeys(PHASES, ("finished", 0)) | UNFINISHED
 
 
-@pytest.mark.boundary
+@pytest.mark.boundary(cases=1)
 def test_results_of_every_run_are_in_the_project(sample):
     expected = {case: complete_results(case, 2 if case == "restarting" else 1) for case in PHASES}
     expected |= {case: {"checkpoint.txt": "1\n"} for case in UNFINISHED}
     assert {case: sample.results(case) for case in PHASES} == expected
 
 
-@pytest.mark.boundary
+@pytest.mark.boundary(cases=1)
 def test_interrupted_delivery_keeps_the_file_that_it_has_replaced(sample):
     replaced = sample.project / "greedw-runs" / sample.ids["applying"] / "replaced"
     assert (replaced / "results" / "applying" / "model.txt").read_text() == EARLIER_MODEL
+
+
+def test_artifact_of_a_tracker_is_in_the_project_unless_it_has_strayed(sample):
+    (file,) = sample.recorded["stray_files"] or ["project/artifacts/stray/artifact.txt"]
+    assert (sample.directory / file).read_text() == STRAY_TEXT
 
 
 @pytest.mark.parametrize("case", PHASES)
@@ -154,20 +160,20 @@ def test_resume_continues_with_the_earlier_results(sample_to_resume, case):
     assert sample.results(case) == complete_results(case, 2)
 
 
-def test_resume_brings_the_stray_file_home(archive, tmp_path):
-    with opened(archive, tmp_path) as sample:
+def test_resume_brings_the_stray_file_home(tmp_path):
+    with opened(WITH_STRAY_FILE, tmp_path) as sample:
         assert sample.stray().read_text() == STRAY_TEXT
         assert_resume_recovers_stray(sample)
         assert sample.results("failed") == complete_results("failed", 2)
 
 
-def test_expiry_removes_all_but_the_stray_file(archive, tmp_path):
+def test_expiry_removes_all_but_the_stray_file(tmp_path):
     def age_directories(directory):
         for marker in (directory / HOST / "hosted").glob("*/released"):
             released_s = time.time() - (DAYS_MAX + 1) * DAY_S
             os.utime(marker, (released_s, released_s))
 
-    with opened(archive, tmp_path, age_directories) as sample:
+    with opened(WITH_STRAY_FILE, tmp_path, age_directories) as sample:
         hosted = sample.directory / HOST / "hosted"
         kept = hosted / sample.stray().relative_to(hosted).parts[0]
 
