@@ -24,7 +24,7 @@ UNRELATED = {
     "the standard library": {
         "_TemporaryFileCloser", "_StringGlobber", "_asdict", "_exit", "_fields", "_find_and_load",
         "_collections_abc", "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
-        "_thread", "_obj", "_wrapper",
+        "_thread", "_obj", "_wrapper", "_abc_",
     },
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_custom_shell_complete", "_usage_display_name"},
@@ -37,11 +37,14 @@ UNRELATED = {
     "names without which only an interrupt's type is lost": {
         "_extract_tensors",
     },
+    "names without which a job predicts another sample order, which a guard notices": {
+        "_eval_dataloaders",
+    },
     "greedw": {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",
         "_notebook", "_undone_variables", "_drawn_samples", "_generators", "_record",
         "_replay", "_seeded", "_greedw_returns_updates", "_is_in_call", "_GREEDW_WHOLE_RUN",
-        "_GREEDW_HOST",
+        "_GREEDW_HOST", "_GREEDW_HASH_SEED",
     },
     "no object, as parts of longer names": {
         "_ATTR", "_GLOBAL", "_METHOD", "_SUBSCR", "__pycache", "_epoch", "_hooks", "_like", "_loss",

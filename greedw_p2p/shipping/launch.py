@@ -24,13 +24,15 @@ from greedw_p2p.shipping import relocation
 from greedw_p2p.shipping.bundle import Bundle
 from greedw_p2p.shipping.credentials import may_hold_secret
 from greedw_p2p.shipping.file_layout import FileLayout, decoded, is_within
+from greedw_p2p.shipping.start_variables import START_VARIABLES
 
 LAUNCH_FILE: Final = ".launch"
 
 _NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 
 _READ_AT_START: Final = re.compile(r"(PYTHON|LD_|GREEDW_)\w*|(OMP|OPENBLAS|MKL|NUMBA)_NUM_THREADS")
-"""Variables that a process reads before it loads the program. A job cannot set them."""
+"""Variables that a process reads before it loads the program. A job can set only those that
+are among the ``START_VARIABLES``."""
 
 _MACHINE_SPECIFIC: Final = re.compile(
     r"HOME|PATH|PWD|USER|LOGNAME|SHELL|HOSTNAME|TMPDIR|TERM|LANG|TZ|_"
@@ -216,10 +218,10 @@ def _parse_variable(given: str, *, is_new_process: bool) -> tuple[str, bytes]:
     if not _NAME.fullmatch(name):
         shown = f"{name}=..." if is_secret_variable(name, value) else given
         raise ValueError(f"{shown!r} is neither NAME nor NAME=VALUE")
-    if _READ_AT_START.fullmatch(name) and not is_new_process:
-        raise ValueError(
-            f"{name} is read before the program is loaded; set it where greedwd is started"
-        )
+    if _READ_AT_START.fullmatch(name) and not is_new_process and name not in START_VARIABLES:
+        is_thread_limit = name.endswith("_NUM_THREADS")
+        remedy = "use the setting threads of greedwd" if is_thread_limit else "omit it"
+        raise ValueError(f"{name} is read before the program is loaded; {remedy}")
     if not has_value and name not in os.environ:
         raise ValueError(f"{name} is not set in this shell; export it, or give {name}=VALUE")
     return name, os.fsencode(value if has_value else os.environ[name])

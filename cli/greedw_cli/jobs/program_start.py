@@ -35,6 +35,7 @@ from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
 from greedw_p2p.shipping.package_listing import list_packages
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE, PackageList
+from greedw_p2p.shipping.start_variables import DEFAULT_HASH_SEED, HASH_SEED
 
 PANEL: Final = "Your own program"
 _SENT_PANEL: Final = "Files and variables to send"
@@ -346,8 +347,10 @@ def _read_ranges(
 def _launch_settings(
     bundle: Bundle, origin: Path, arguments: Sequence[str], variables: Iterable[str]
 ) -> LaunchSettings:
+    has_hash_seed = os.environ.get(HASH_SEED, DEFAULT_HASH_SEED) != DEFAULT_HASH_SEED
+    sent = (HASH_SEED, *variables) if has_hash_seed else variables
     try:
-        return LaunchSettings.create(bundle, origin, arguments, variables)
+        return LaunchSettings.create(bundle, origin, arguments, sent)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--env") from error
 

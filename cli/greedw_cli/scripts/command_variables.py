@@ -17,6 +17,7 @@ from greedw_p2p.shipping.launch import (
     portable_variables,
     referenced_variables,
 )
+from greedw_p2p.shipping.start_variables import encode_start_variables
 
 _SUBSTITUTION: Final = re.compile(r"\$\{?(?:oc\.env:)?(\w+)")
 """A variable in a shell script, or in a configuration file of Hydra."""
@@ -52,7 +53,8 @@ def command_launch(
     except ValueError as error:
         raise DaemonError(f"--env: {error}") from error
     withheld = tuple(name for name in referenced if name not in launch.variables)
-    return replace(launch, referenced_variables=withheld)
+    variables = encode_start_variables(os.environ) | launch.variables
+    return replace(launch, variables=variables, referenced_variables=withheld)
 
 
 def withheld_credentials(launch: LaunchSettings) -> list[str]:

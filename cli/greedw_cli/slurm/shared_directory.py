@@ -135,6 +135,7 @@ class SharedDirectory(RunDirectory):
             resume_step=saved.resume_step,
             resume_path=os.path.join(record.shared, name) if has_moved else saved.resume_path,
             exit_code=saved.exit_code,
+            start_variables=saved.start_variables,
         )
 
 

@@ -12,6 +12,8 @@ service. The node then loads the program as any other member does, and warns the
 
 import asyncio
 import os
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -33,6 +35,8 @@ from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import Cause, DataSetError, with_hint
 from greedw_p2p.ids import JobId
 from greedw_p2p.node.events import InstallProgress
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.shipping.launch import LaunchSettings
 
 _PACKAGE_CAUSES: Final = (Cause.MISSING_PACKAGES, Cause.MISSING_MODULE)
 
@@ -74,14 +78,24 @@ class JobEnvironment:
         failure = f"could not install the job's packages: {self._failure}" if self._failure else ""
         return ", and ".join(filter(None, (self._fallback, failure)))
 
+    def expect(self, variables: Mapping[str, bytes]) -> bool:
+        """Use a script's likely variables; return whether a running worker has other ones."""
+        before = self.resources
+        if not self._is_decided:
+            self.resources = before.with_variables(variables)
+        return self.resources != before
+
     async def provide(self, directory: Path) -> bool:
-        """Prepare an unpacked program's environment; return whether the interpreter changed."""
+        """Prepare an unpacked program's environment; return whether it needs a new worker."""
         if self._is_decided:
             return False
         self._is_decided = True
         before = self.resources
         self.base = self.base or await self._command_interpreter(directory)
         self.resources = replace(before, python=self.base)
+        with suppress(ProgramError):  # loading the program reports it
+            launch = await asyncio.to_thread(LaunchSettings.read, directory)
+            self.resources = self.resources.with_variables(launch.variables)
         if self._context.installs_packages():
             await self._install(directory)
         return self.resources != before

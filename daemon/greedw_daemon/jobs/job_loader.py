@@ -284,6 +284,8 @@ class ActiveJobLoader:
         done = None
         with suppress(DataSetError, WorkerError):
             while (message := self.announcement) is not None and message != done:
+                if message.imports is not None:
+                    await self._expect_variables(dict(message.imports.variables))
                 worker = await self.start(message.kind)
                 if message.imports is not None and message.kind == PROGRAM:
                     self._has_early_imports = True
@@ -295,6 +297,10 @@ class ActiveJobLoader:
                 elif not self._has_program:
                     await self._load_announced_program(message, holder)
                 done = message
+
+    async def _expect_variables(self, variables: dict[str, bytes]) -> None:
+        if self._worker.environment.expect(variables) and self._worker.process is not None:
+            await self._worker.process.stop()
 
     async def _load_announced_program(self, message: JobExpected, holder: NodeId) -> None:
         main = await self._context.programs.prepare_announced(message, holder)

@@ -117,12 +117,16 @@ class ProgramFiles:
         if self.is_local(digest):
             self._store.put(program_entry(digest), _INTERPRETER, python, is_record=True)
 
-    def credential_names(self, digest: ContentDigest) -> tuple[str, ...]:
-        """Return a program's credential variables. Loading it reports a missing or damaged one."""
+    def launch_settings(self, digest: ContentDigest) -> LaunchSettings:
+        """Return a program's settings. Loading it reports a missing or damaged one."""
         with suppress(MalformedMessageError, KeyError):
             launch = unpack(self.read_packed(digest) or b"").files[LAUNCH_FILE]
-            return unpack_record(launch, LaunchSettings).credential_names
-        return ()
+            return unpack_record(launch, LaunchSettings)
+        return LaunchSettings()
+
+    def credential_names(self, digest: ContentDigest) -> tuple[str, ...]:
+        """Return a program's credential variables."""
+        return self.launch_settings(digest).credential_names
 
     def read_packed(self, digest: ContentDigest) -> bytes | None:
         """Return a stored packed program, or None if it is missing or damaged."""

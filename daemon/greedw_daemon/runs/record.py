@@ -104,14 +104,18 @@ class RunRecord(Record, frozen=True):
     """The steps after which members could start ``own_job``, with their restart checkpoints."""
 
     hosting: Hosting | None = None
+    start_variables: dict[str, bytes] | None = None
+    """The shell's ``START_VARIABLES``. Until version 0.8, each script had the hash seed 0."""
 
     def packed(self) -> bytes:
-        """Return the file's content, which has no field for an absent ``hosting``.
+        """Return the file's content, without its last fields if they are None.
 
-        A command of 0.7.0 can stay attached during an upgrade, and would refuse that field.
+        An earlier release's command can stay attached during an upgrade, and would refuse them.
         """
-        fields = msgspec.structs.astuple(self)
-        return msgspec.msgpack.encode(fields[:-1] if fields[-1] is None else fields)
+        fields = list(msgspec.structs.astuple(self))
+        while fields[-1] is None:
+            fields.pop()
+        return msgspec.msgpack.encode(fields)
 
     @property
     def job_options(self) -> dict[str, Any]:

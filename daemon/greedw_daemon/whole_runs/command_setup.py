@@ -18,6 +18,7 @@ from greedw_daemon.whole_runs.translation import PathTranslator
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.file_layout import METADATA_DIRECTORY, is_within
 from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.start_variables import encode_start_variables, with_start_variables
 from greedw_p2p.whole_runs.records import Submission
 
 _TRAINING_MODULE: Final = "greedw_cli.scripts.command.hosted_training"
@@ -74,7 +75,7 @@ class CommandSetup:
         variables = dict(os.environ)
         if Path(variables.get("VIRTUAL_ENV", os.sep)) != Path(python).parent.parent:
             variables.pop("VIRTUAL_ENV", None)  # installers would change the daemon's environment
-        variables |= given
+        variables = with_start_variables(variables, given)
         modules = [self._paths.root + os.fsdecode(one) for one in self._command.search_path]
         if (metadata := self._program / METADATA_DIRECTORY).exists():
             modules.append(str(metadata))
@@ -122,6 +123,7 @@ class CommandSetup:
             search_paths={os.fsencode(name): os.fsencode(one) for name, one in paths.items()},
             ranks=training.ranks,
             hosting=Hosting(submission.machine, submission.command_line, *placement),
+            start_variables=encode_start_variables(variables),
         )
         write_file(self._files.script_record, pack(record))
         return [python, "-P", "-m", _TRAINING_MODULE, str(self._files.path)]

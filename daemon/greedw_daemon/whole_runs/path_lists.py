@@ -17,6 +17,7 @@ from greedw_p2p.ids import NodeIdField
 from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record, unpack
 from greedw_p2p.shipping.manifest import FileContent, hash_file
+from greedw_p2p.shipping.start_variables import START_VARIABLES
 
 COMMAND_FILE: Final = ".greedw-command"
 PATHS_FILE: Final = ".greedw-paths"
@@ -136,8 +137,8 @@ class PathList(Record, frozen=True):
         return [(state.name, state.content) for state in self.states if state.content is not None]
 
 
-PROCESS_VARIABLES: Final = frozenset({"PYTHONHASHSEED", "TERM", "NO_COLOR"})
-"""The variables that a command gets from its user's shell, and that no job needs."""
+PROCESS_VARIABLES: Final = frozenset({*START_VARIABLES, "TERM", "NO_COLOR"})
+"""The variables that a command gets from its user's shell, and that need no ``--env``."""
 
 
 class SharedTraining(Record, frozen=True):

@@ -1,26 +1,33 @@
 """Worker resources for a program. The machine's owner sets them, so they are not in the spec."""
 
 import sys
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from greedw_daemon.system.cgroup_limits import default_threads
+from greedw_p2p.shipping.start_variables import worker_variables
 
 AUTO: Final = "auto"
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerResources:
-    """Values of the settings ``loaders``, ``device`` and ``python``."""
+    """Values of the settings ``loaders``, ``device`` and ``python``, and the start variables."""
 
     loaders: int = 0
     device: str = AUTO
     python: str | None = None
+    start_variables: Mapping[str, str] = field(default_factory=lambda: worker_variables({}))
 
     @property
     def interpreter(self) -> str:
         """The Python interpreter that runs the worker."""
         return self.python or sys.executable
+
+    def with_variables(self, sent: Mapping[str, bytes]) -> "WorkerResources":
+        """Return the resources of a job with these variables."""
+        return replace(self, start_variables=worker_variables(sent))
 
     def shared_by(self, nodes: int) -> "WorkerResources":
         """Return the resources of one of a machine's nodes."""

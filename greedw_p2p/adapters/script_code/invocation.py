@@ -42,6 +42,9 @@ class Invocation:
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
     """The environment variables that a launcher has set for the process."""
 
+    start_variables: Mapping[str, str] = field(default_factory=dict[str, str])
+    """The result of ``own_start_variables``."""
+
     @property
     def name(self) -> str:
         """The name of the script or the module, for messages."""

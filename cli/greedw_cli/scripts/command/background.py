@@ -29,11 +29,11 @@ from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.gpus import GPUS_VARIABLE, installed_gpus, isolate_gpu, visible_gpus
 from greedw_daemon.system.user_session import outliving_logout
 from greedw_daemon.whole_runs.directories import SentFiles
-from greedw_daemon.worker.hosting.process import PYTHON_VARIABLES
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.programs.marked_lines import MARK_START, LineKind, accept_marks, marked
 from greedw_p2p.shipping.command_imports import CommandImports, own_search_path
 from greedw_p2p.shipping.project_files import marked_project
+from greedw_p2p.shipping.start_variables import DEFAULT_HASH_SEED, HASH_SEED, with_start_variables
 
 POLL_S: Final = 0.05
 """Interval at which a script's output is copied."""
@@ -109,7 +109,12 @@ def _environment(record: RunRecord) -> dict[str, str]:
     given = dict(one.split(b"=", 1) for one in record.variables if b"=" in one) | record.environment
     given |= record.search_paths
     decoded = {os.fsdecode(name): os.fsdecode(value) for name, value in given.items()}
-    environment = os.environ | decoded | PYTHON_VARIABLES
+    if record.start_variables is None:
+        shell = os.environ | {HASH_SEED: DEFAULT_HASH_SEED}
+    else:  # a restart may come from another shell
+        first = {name: os.fsdecode(value) for name, value in record.start_variables.items()}
+        shell = with_start_variables(os.environ, first)
+    environment = {"PYTHONUNBUFFERED": "1"} | shell | decoded
     if sys.stderr.isatty():  # for progress bars, which write to a file
         columns = str(shutil.get_terminal_size().columns)
         environment = {

@@ -37,6 +37,7 @@ from greedw_daemon.whole_runs.directories import RUN_MARK, sent_run_ids
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
+from greedw_p2p.shipping.start_variables import encode_start_variables
 
 _WHOLE_PANEL: Final = "On other machines"
 
@@ -190,6 +191,7 @@ def run(
         python_arguments=tuple(map(os.fsencode, resolved.python_arguments)),
         search_paths={n: os.environb[n] for n in (b"PATH", b"PYTHONPATH") if n in os.environb},
         ranks=launch.options,
+        start_variables=encode_start_variables(os.environ),
     )
     if in_slurm:
         task = Task.from_environment()

@@ -42,6 +42,7 @@ from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.seeding import use_real_entropy
 from greedw_p2p.shipping.file_access import FileRecorder, start_recording
 from greedw_p2p.shipping.hosted_scripts import script_machine
+from greedw_p2p.shipping.start_variables import own_start_variables
 
 if TYPE_CHECKING:
     from greedw_cli.scripts.script_process.training_process import TrainingProcess
@@ -98,6 +99,7 @@ def _invocation(execution: CommandExecution, kind: EntryPointKind, target: str =
             for name, value in os.environ.items()
             if name in PYTORCH_SWITCHES or not execution.settings.is_inherited(name)
         },
+        own_start_variables(),
     )
 
 

@@ -43,7 +43,12 @@ from greedw_p2p.record import pack
 from greedw_p2p.shipping.bundle import Bundle, collect
 from greedw_p2p.shipping.declared_requirements import read_declaration
 from greedw_p2p.shipping.file_access import FileRecorder
-from greedw_p2p.shipping.launch import LaunchSettings, is_secret_variable
+from greedw_p2p.shipping.launch import (
+    LaunchSettings,
+    is_secret_variable,
+    portable_variables,
+    referenced_variables,
+)
 from greedw_p2p.shipping.package_listing import list_packages
 from greedw_p2p.shipping.script_files import (
     ScriptSelection,
@@ -52,6 +57,7 @@ from greedw_p2p.shipping.script_files import (
     select_script_files,
 )
 from greedw_p2p.shipping.script_imports import script_imports
+from greedw_p2p.shipping.start_variables import START_VARIABLES
 
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""
@@ -253,10 +259,18 @@ class ScriptSubmission:
         return PackedJob(program, fields, selection, use)
 
     def _launch_settings(self, source: Bundle, root: Path) -> LaunchSettings:
-        variables = [*map(os.fsdecode, self._record.variables)]
-        variables += (f"{name}={value}" for name, value in self._invocation.variables.items())
+        invocation = self._invocation
+        read = filter(self._is_inherited, sorted(set(referenced_variables(source))))
+        # A path may describe only this machine.
+        shell = {name: os.environ[name] for name in read if not os.path.isabs(os.environ[name])}
+        variables = [*portable_variables(shell)]
+        given = map(os.fsdecode, self._record.variables)
+        # A launcher may have changed or removed these.
+        variables += (one for one in given if one.partition("=")[0] not in START_VARIABLES)
+        assigned = {**invocation.variables, **invocation.start_variables}
+        variables += (f"{name}={value}" for name, value in assigned.items())
         try:
-            return LaunchSettings.create(source, root, self._invocation.arguments, variables)
+            return LaunchSettings.create(source, root, invocation.arguments, variables)
         except ValueError as error:
             raise DaemonError(f"--env: {error}") from error
 

@@ -55,6 +55,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.bundle import unpack as unpack_bundle
 from greedw_p2p.shipping.hosted_scripts import script_machine
+from greedw_p2p.shipping.start_variables import START_VARIABLES
 
 _POLL_S: Final = 0.05
 _SCAN_INTERVAL_S: Final = 1.0
@@ -216,7 +217,7 @@ class _Supervisor:
     def _expect_job(self) -> None:
         record = self._record
         names = [variable.partition(b"=")[0] for variable in record.variables]
-        names += map(os.fsencode, sorted(PYTORCH_SWITCHES))
+        names += map(os.fsencode, (*sorted(PYTORCH_SWITCHES), *START_VARIABLES))
         variables = {os.fsdecode(n): os.environb[n] for n in names if n in os.environb}
         without = tuple(record.job_options.get("without", ()))
         may_wait = record.needs_early_worker(processors())

@@ -26,6 +26,7 @@ from greedw_p2p.shipping.file_layout import (
 )
 from greedw_p2p.shipping.file_selection import RESERVED_NAMES
 from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.start_variables import with_start_variables
 
 _COPIED_BYTES_MAX: Final = 32 * MIB
 """Small files are copied up to this total, because shell commands may change them in place. The
@@ -85,7 +86,8 @@ class MemberCommand:
 
     def environment(self, settings: RankSettings) -> dict[str, str]:
         """Write the hook's settings and the console scripts, and return the variables."""
-        variables = os.environ | {n: self._given(v) for n, v in self._launch.variables.items()}
+        given = {name: self._given(value) for name, value in self._launch.variables.items()}
+        variables = with_start_variables(os.environ, given)
         search_path = [self._root + os.fsdecode(one) for one in self._command.search_path]
         variables |= {
             "PATH": os.pathsep.join(

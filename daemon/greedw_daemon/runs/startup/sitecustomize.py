@@ -23,6 +23,7 @@ def _start() -> None:
     own = sys.modules.pop(__name__)
     try:
         if "_GREEDW_HOOK" in os.environ and _has_this_greedw(directory):
+            import_module("greedw_p2p.shipping.start_variables").fix_hash_seed()
             hook = os.environ["_GREEDW_HOOK"]
             import_module(_MOVED_HOOKS.get(hook, hook)).install()
         if find_spec(__name__) is not None:  # the module that this one hides

@@ -17,6 +17,7 @@ from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.program_errors import install_command
+from greedw_p2p.shipping.start_variables import with_start_variables
 
 THREAD_CAPS: Final = (
     "OMP_NUM_THREADS",
@@ -31,8 +32,6 @@ _PASSIVE_WAIT: Final = {"OMP_WAIT_POLICY": "PASSIVE"}
 """Makes waiting OpenMP threads yield their cores, unless the user has set a policy. By default they
 spin. On a busy machine, which is common for greedw, spinning made a small PyTorch network take four
 times the wall time and four times the CPU time."""
-
-PYTHON_VARIABLES: Final = {"PYTHONHASHSEED": "0", "PYTHONUNBUFFERED": "1"}
 
 SERVICE_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
 """Variables of the daemon's systemd protocol, which its children must not inherit."""
@@ -66,9 +65,8 @@ def worker_environment(
 ) -> dict[str, str]:
     """Return a worker's environment, which limits BLAS and numba to ``threads`` threads.
 
-    The hash seed is fixed, so that sets of strings have the same order in all workers: a program
-    may number its words by iterating over a set. Output is unbuffered, because workers exit without
-    flushing.
+    The job decides the hash seed and the other start variables. Output is unbuffered, because
+    workers exit without flushing.
     """
     environment = {
         name: v for name, v in daemon_environment.items() if name not in SERVICE_VARIABLES
@@ -79,7 +77,9 @@ def worker_environment(
         )
     if threads > 1:
         environment = _PASSIVE_WAIT | environment
-    return environment | dict.fromkeys(THREAD_CAPS, str(threads)) | PYTHON_VARIABLES
+    own = (resources or WorkerResources()).start_variables
+    environment = with_start_variables(environment, own)
+    return environment | dict.fromkeys(THREAD_CAPS, str(threads)) | {"PYTHONUNBUFFERED": "1"}
 
 
 def spawn(

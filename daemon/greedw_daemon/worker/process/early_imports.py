@@ -33,6 +33,7 @@ from greedw_p2p.interception.audit_events import on_audit_event
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.relocation import has_packages
+from greedw_p2p.shipping.start_variables import START_VARIABLES
 
 
 class EarlyImports:
@@ -47,9 +48,11 @@ class EarlyImports:
 
     def add(self, modules: Iterable[str], variables: Mapping[str, bytes]) -> None:
         """Import the modules that are installed, with the job's environment variables."""
-        os.environ.update({name: os.fsdecode(value) for name, value in variables.items()})
+        # This process has started with the others, and many scripts assign the hash seed.
+        names = variables.keys() - START_VARIABLES
+        os.environ.update({name: os.fsdecode(variables[name]) for name in names})
         os.environ.update(MEMBER_VARIABLES)
-        self._variables |= variables.keys()
+        self._variables |= names
         seed_script(0)
         before = set(sys.modules)
         try:

@@ -30,6 +30,7 @@ from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.hosted_scripts import copy_root
 from greedw_p2p.shipping.launch import LaunchSettings, original_projects
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
+from greedw_p2p.shipping.start_variables import HASH_SEED, hide_default_hash_seed
 
 _BUNDLE: Final = "packed"
 _OVERLAYS: Final = "overlays"
@@ -55,6 +56,8 @@ def isolate_script(directory: Path) -> None:
     publish_patches()
     load_cuda_module()
     keep_own_gpu()
+    if HASH_SEED not in launch.variables:
+        hide_default_hash_seed()
     os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
     try:
         _discard_earlier_outputs(directory, overlays)

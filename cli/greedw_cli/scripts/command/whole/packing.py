@@ -50,6 +50,7 @@ from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, ManifestFile
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
 from greedw_p2p.shipping.project_files import is_general_directory
+from greedw_p2p.shipping.start_variables import START_VARIABLES
 from greedw_p2p.whole_runs.records import StoredBytes
 
 _SMALL_PROJECT_BYTES: Final = 10**7
@@ -188,8 +189,9 @@ class PackedRun:
         root, given = Path(self._project), self._options.variables
         is_new = self._options.training is None  # a job's workers have started before its script
         launch = command_launch(*sources, root, self._words, given, is_new_process=is_new)
-        self._inherited = sorted(launch.variables.keys() - {n.partition("=")[0] for n in given})
-        names = "PYTHONHASHSEED", *(("TERM", "NO_COLOR") if any(self._terminals()) else ())
+        unlisted = {*START_VARIABLES, *(one.partition("=")[0] for one in given)}
+        self._inherited = sorted(launch.variables.keys() - unlisted)
+        names = ("TERM", "NO_COLOR") if any(self._terminals()) else ()
         own = {name: os.fsencode(os.environ[name]) for name in names if name in os.environ}
         return replace(launch, variables=own | launch.variables)
 
