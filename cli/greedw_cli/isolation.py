@@ -64,6 +64,7 @@ def run_isolated(
     state_dir: Path | None = None,
     environment: Mapping[str, str] = os.environ,
     python: str = "",
+    variables: Mapping[str, bytes] | None = None,
 ) -> bytes:
     """Run a module that calls ``serve`` in a subprocess, and return its JSON response.
 
@@ -80,6 +81,7 @@ def run_isolated(
         state_dir: the state directory of the daemon whose settings apply; None for the default.
         environment: the daemon's environment, or a substitute for it.
         python: the interpreter of a job environment, which replaces that of the settings.
+        variables: the program's variables, of which the subprocess gets the start variables.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -87,7 +89,7 @@ def run_isolated(
     """
     options = {} if state_dir is None else {"state-dir": str(state_dir)}
     settings = read_settings(collect_raw_settings(options))
-    resources = settings.worker_resources
+    resources = settings.worker_resources.with_variables(variables or {})
     if python not in {"", resources.interpreter}:
         resources = replace(resources, python=python)
     read_fd, write_fd = os.pipe()

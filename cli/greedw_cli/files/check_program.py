@@ -78,7 +78,12 @@ def _run_round(
         dry_run = DryRunRequest(str(path), options, optimizer)
         module = "greedw_cli.files.check_round"
         response = run_isolated(
-            module, dry_run, state_dir=state_dir, environment=environment, python=program.python
+            module,
+            dry_run,
+            state_dir=state_dir,
+            environment=environment,
+            python=program.python,
+            variables=program.launch.variables,
         )
     result, note = (
         msgspec.json.decode(response, type=DryRunResult),

@@ -83,6 +83,7 @@ def find_uses(
                 state_dir=state_dir,
                 environment=environment,
                 python=python,
+                variables=launch.variables,
             )
     except DaemonError:
         return FileAccesses(), None

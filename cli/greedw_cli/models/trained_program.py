@@ -173,6 +173,7 @@ def run_request(
     if avoids_gpu:
         request = msgspec.structs.replace(request, device="cpu")
         environment = {**environment, **_HIDDEN_GPUS}
+    files = ProgramFiles(state_dir, "", lambda: False)
     encoded = run_isolated(
         module,
         request,
@@ -180,6 +181,7 @@ def run_request(
         owner=owner,
         state_dir=state_dir,
         environment=environment,
+        variables=files.launch_settings(ContentDigest(bytes.fromhex(request.digest))).variables,
         python=training_interpreter(
             state_dir, request.job, request.digest, is_stored=not request.program
         ),
