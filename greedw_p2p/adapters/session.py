@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from greedw_p2p.adapters.user_process.script_errors import belongs_to_script
@@ -77,6 +78,9 @@ class ScriptSession:
 
     earlier_summary: bytes = b""
     """The packed ``RecipeSummary`` of the training that this process continues, if any."""
+
+    shared_directory: Path | None = None
+    """The directory that outlasts the cluster of a Slurm job."""
 
     is_training: bool = False
     """Whether a training call has the role ``JOB``. An obstacle ends that role."""

@@ -251,8 +251,10 @@ class ForkedRun:
         return training
 
     def submit(self, recipe, _summary, _changes):
+        order = recipe.orders.record()  # Python seeds its generator again in a fork
+
         def load_and_train():
-            recipe.orders.adopt(recipe.orders.record())
+            recipe.orders.adopt(order)
             return train(recipe)
 
         self.jobs.append(ForkedJob(recipe.settings, in_fork(load_and_train)))

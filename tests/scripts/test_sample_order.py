@@ -62,6 +62,75 @@ def test_one_job_computes_the_batches_of_the_scripts_loader(run, framework, scri
         assert result["totals"] == run(script)[0]["totals"]
 
 
+PLAIN = {
+    "trainer": [
+        "lengths", "lengths validation", "lengths validation interval accumulation",
+        "lengths validation several rare", "lengths validation interval rare workers",
+        "lengths validation persistent", "lengths validation persistent rare", "in-place",
+    ],
+    "lightning": [
+        "shuffle", "shuffle validation", "shuffle validation interval accumulation",
+        "shuffle validation several rare", "shuffle validation interval running workers",
+        "shuffle validation persistent", "generator validation", "generator validation workers",
+        "lazy validation", "chunks", "set-epoch",
+    ],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("own_steps", [0, 8, 11], ids=["together", "boundary", "within"])
+@pytest.mark.parametrize(
+    ("framework", "script"), [(name, script) for name in PLAIN for script in PLAIN[name]]
+)
+def test_job_has_pythons_order_if_only_the_loaders_draw_numbers(run, script, own_steps):
+    result, warnings, jobs = run(f"{script} plain", own_steps)
+
+    assert (warnings, jobs) == ([], [set(range(own_steps + 1, 41))])
+    assert result == run(f"{script} plain")[0]
+
+
+@pytest.mark.parametrize(
+    ("framework", "sampler"), [("trainer", "lengths"), ("lightning", "shuffle")]
+)
+class TestGlobalGenerator:
+    @pytest.mark.parametrize("option", ["drawing", "evaluation"])
+    def test_draws_of_hooks_end_the_job_and_keep_pythons_order(self, run, sampler, option):
+        script = f"{sampler} plain validation {option}"
+        result, warnings, jobs = run(script, 3)
+
+        assert "changed the order" in warnings[0]
+        assert jobs[0] == set(range(4, 9))
+        assert result == run(script)[0]
+
+    def test_augmented_samples_keep_one_job(self, run, sampler):
+        assert run(f"{sampler} plain augmented", 3)[1:] == ([], [set(range(4, 41))])
+
+    @pytest.mark.parametrize("job", ["handed over", "started by a member"])
+    @pytest.mark.parametrize("step", [16, 19])
+    def test_restarted_script_and_its_job_have_pythons_order(self, run, sampler, step, job):
+        script = f"{sampler} plain validation interval"
+        result, warnings, jobs = run(script, step, run_and_restart, job=job)
+
+        assert (warnings, jobs) == ([], [set(range(step + 1, 41))])
+        assert result["totals"] == run(script)[0]["totals"]
+
+
+@pytest.mark.parametrize("framework", ["lightning"])
+def test_validation_that_shares_the_generator_keeps_pythons_order_despite_dropout(run):
+    result, warnings, jobs = run("generator validation", 3)
+
+    assert (warnings, jobs) == ([], [set(range(4, 41))])
+    assert result["totals"] == run("generator validation")[0]["totals"]
+
+
+@pytest.mark.parametrize("framework", ["lightning"])
+@pytest.mark.parametrize("own_steps", [0, 3, 11])
+def test_loader_that_opens_its_sampler_once_has_pythons_order(run, own_steps):
+    result, (warning,), _ = run("shuffle plain infinite", own_steps)
+
+    assert "does not open its sampler in each epoch" in warning
+    assert result["totals"] == run("shuffle plain infinite")[0]["totals"]
+
+
 @pytest.mark.parametrize("framework", ["lightning"])
 def test_job_with_workers_survives_an_evaluation_that_shares_its_generator(run):
     assert run("generator workers evaluation", 3)[1:] == ([], [set(range(4, 41))])

@@ -29,7 +29,9 @@ from greedw_p2p.adapters.frameworks.lightning_values import (
 )
 from greedw_p2p.adapters.frameworks.member_outputs import dummy_loggers, silence_lightning
 from greedw_p2p.adapters.frameworks.order_start import observe_loader, resume_loader
+from greedw_p2p.adapters.loaders.evaluations import Evaluations, EvaluationSeeds, SeedDraws
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
+from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.objects.contents import version_of
@@ -162,7 +164,7 @@ class _FitAdapter:
         }
         self.callback: Final = type(_CALLBACK_CLASS, (package.Callback,), hooks)()
         self.replacements: Final = ExitStack()
-        self.restarts: Final = FitRestarts(trainer, package, session.restart_checkpoint)
+        self.restarts: Final = FitRestarts(trainer, package, session)
         self.remote_training: RemoteTraining | None = None
         self.loader_hooks: Final = LoaderHooks(lambda: trainer.train_dataloader)
         self._recipe: Recipe | None = None
@@ -271,7 +273,7 @@ class _FitAdapter:
             # Before the trainer's set-up, asking for a writer would create its directory.
             self._session.libraries.check_objects(*self.restarts.csv_writers())
             self._observe_loader(recipe)  # a restart skips batches after the hook that this adds
-            self.restarts.start(recipe.optimization, recipe.search, self.replacements)
+            self.restarts.start(recipe, self.replacements)
         if self.restarts.step:  # the next hooks need the weights, and no step may be left
             self._follow(recipe)
 
@@ -279,6 +281,7 @@ class _FitAdapter:
         session = self._session
         hooks = self.loader_hooks
         loop = self._trainer.fit_loop
+        recipe.orders.evaluations = partial(self._evaluations, recipe)
         observe_loader(session, recipe, hooks, prefetched=0)
         is_full = session.resume_point is not None and session.restart_checkpoint is None
         has_jumped = is_full or self.restarts.step > 0
@@ -301,6 +304,23 @@ class _FitAdapter:
             followed_by(loop.epoch_loop, "on_run_start", enter_first_epoch),
         ):
             self.replacements.enter_context(hook)
+
+    def _evaluations(self, recipe: Recipe) -> Evaluations:
+        trainer = self._trainer
+        if not (trainer.enable_validation and trainer.val_check_batch):
+            return Evaluations()
+        if trainer.val_dataloaders is None:  # Lightning creates them for the first validation
+            seeds = EvaluationSeeds(each=SeedDraws(1))
+        else:
+            loaders = flatten_arguments(trainer.val_dataloaders)
+            seeds = EvaluationSeeds.of(loaders, base_of(recipe.loader).generator)
+        return Evaluations(
+            recipe.settings.batches,
+            int(trainer.val_check_batch),
+            trainer.fit_loop.epoch_loop.batch_progress.total.completed,
+            trainer.check_val_every_n_epoch or 0,
+            seeds,
+        )
 
     def _follow(self, recipe: Recipe) -> None:
         self.remote_training = self._session.follow(recipe)
@@ -460,6 +480,7 @@ class _FitAdapter:
         self.restarts.record_file(str(filepath))
         self._own_save(filepath, weights_only, **more)
         if self.remote_training is not None and not weights_only:
+            self.restarts.note_full_checkpoint()
             self.remote_training.record_full_checkpoint(str(filepath))
 
     def _settings(self) -> ScriptSettings:

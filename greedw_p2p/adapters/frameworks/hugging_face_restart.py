@@ -7,20 +7,23 @@ is restored after the ``on_train_begin`` hooks.
 import dataclasses
 import json
 from contextlib import ExitStack
+from types import SimpleNamespace
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.objects.side_effects import assigned, followed_by
-from greedw_p2p.adapters.recipes.optimization import Optimization
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.restart.checkpoint import (
     ChangedAttributes,
-    RestartCheckpoint,
     optimizer_settings,
     restore_optimizer_settings,
 )
+from greedw_p2p.adapters.restart.epoch_numbers import epoch_numbers, restore_epoch_numbers
+from greedw_p2p.adapters.restart.script_variables import ScriptVariables
 from greedw_p2p.adapters.restart.second_models import SecondModels
+from greedw_p2p.adapters.restart.shared_variables import SharedVariables
 from greedw_p2p.adapters.script_code.origins import class_names
+from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import Tensor
@@ -42,8 +45,9 @@ _COUNTERS: Final = (
 class TrainerRestarts:
     """Writes the restart checkpoints of one ``train`` call, and continues from one."""
 
-    def __init__(self, trainer: HuggingFaceTrainer, checkpoint: RestartCheckpoint | None) -> None:
-        self._trainer = trainer
+    def __init__(self, trainer: HuggingFaceTrainer, session: ScriptSession) -> None:
+        self._trainer, checkpoint = trainer, session.restart_checkpoint
+        self._shared: Final = SharedVariables(session)
         self._state: dict[str, Any] = {} if checkpoint is None else checkpoint.read(_LOOP)
         self._attributes = ChangedAttributes(())
         self._models = SecondModels()
@@ -70,10 +74,9 @@ class TrainerRestarts:
         for name, owner in self._log_owners().items():  # the default is named after the time
             owner.logging_dir = self._state["log_directories"].get(name, owner.logging_dir)
 
-    def start(self, optimization: Optimization, search: InputSearch) -> None:
+    def start(self, recipe: Recipe) -> None:
         """Jump to the checkpoint's state, if any. Call it after all ``on_train_begin`` hooks."""
-        self._optimization = optimization
-        self._search = search
+        self._recipe = recipe
         trainer, state = self._trainer, self._state
         callbacks = [
             callback
@@ -81,10 +84,13 @@ class TrainerRestarts:
             if "ExportableState" in class_names(callback)
             or not callback.__module__.startswith("transformers.")
         ]
-        self._attributes = ChangedAttributes(callbacks)
-        self._models = SecondModels(callbacks, optimization.model)
+        self._attributes = ChangedAttributes([*callbacks, SimpleNamespace(model=recipe.model)])
+        self._models = SecondModels(callbacks, recipe.model)
+        self._variables = ScriptVariables(recipe.model, [trainer, *callbacks], covered=callbacks)
+        if shared := self._shared.load():
+            self._restore_script(shared)
         if state:
-            restore_optimizer_settings(self._optimization, state["optimizer"])
+            restore_optimizer_settings(recipe.optimization, state["optimizer"])
             self._models.restore(state.get("models", {}))
             self._attributes.restore(state["attributes"])
             attributes_of(trainer.state).update(state["trainer_state"])
@@ -93,6 +99,29 @@ class TrainerRestarts:
                 trainer.accelerator.scaler.load_state_dict(state["scaler"])
             if state["is_finished"]:
                 attributes_of(trainer)["_total_loss_scalar"] += self.pop_unlogged_loss()
+
+    def begin_epoch(self) -> None:
+        """Undo the start hooks of an epoch that is partly done. Call it after them."""
+        if (numbers := self._state.pop("epoch_numbers", None)) is not None:
+            self._restore_script(self._state)
+            restore_epoch_numbers(self._recipe, numbers)
+
+    def note_full_checkpoint(self) -> None:
+        """Note that the trainer has saved the current step, after the script's hooks."""
+        self._shared.add(self._trainer.state.global_step, self._script_state)
+
+    def _script_state(self) -> dict[str, object]:
+        recipe = self._recipe
+        return {
+            "attributes": self._attributes.state(),
+            "models": self._models.state(lambda: (one.value for one in recipe.search.inputs())),
+            "variables": self._variables.state(recipe.module),
+        }
+
+    def _restore_script(self, state: dict[str, Any]) -> None:
+        self._models.restore(state["models"])
+        self._attributes.restore(state["attributes"])
+        self._variables.restore(state["variables"])
 
     def pop_unlogged_loss(self) -> float:
         """Return the total loss between the last log entry and the restart, and 0 afterward."""
@@ -114,11 +143,15 @@ class TrainerRestarts:
                 is_complete = has_ended  # the end of the epoch may evaluate and save too
             else:
                 is_complete = not trainer.control.should_epoch_stop
+            self._shared.update(remote_training.step, self._script_state)
             if is_complete and remote_training.is_at_kept_step:
                 remote_training.save_restart(lambda: self._parts(float(unlogged_loss)))
             if has_ended and trainer.control.should_training_stop:
                 remote_training.save_result()  # the trainer may load its best checkpoint next
 
+        # The record of the set-up precedes this, so that a further job gets these changes.
+        if "variables" in self._state:
+            self._variables.restore(self._state["variables"])
         if self._state.get("is_finished"):
             remote_training.save_result()
         handler = trainer.callback_handler
@@ -126,7 +159,8 @@ class TrainerRestarts:
         replacements.enter_context(followed_by(trainer, "_maybe_log_save_evaluate", after_saving))
 
     def _parts(self, unlogged_loss: float) -> dict[str, object]:
-        trainer, own = self._trainer, self._trainer.state
+        trainer, own, recipe = self._trainer, self._trainer.state, self._recipe
+        is_in_epoch = own.global_step % recipe.settings.steps_per_epoch > 0
         state = {
             "is_finished": trainer.control.should_training_stop,
             "trainer_state": {one.name: getattr(own, one.name) for one in dataclasses.fields(own)},
@@ -135,9 +169,9 @@ class TrainerRestarts:
             },
             "unlogged_loss": unlogged_loss,
             "scaler": trainer.accelerator.scaler and trainer.accelerator.scaler.state_dict(),
-            "optimizer": optimizer_settings(self._optimization),
-            "attributes": self._attributes.state(),
-            "models": self._models.state(lambda: (one.value for one in self._search.inputs())),
+            "optimizer": optimizer_settings(recipe.optimization),
+            **self._script_state(),
+            "epoch_numbers": epoch_numbers(recipe) if is_in_epoch else None,
             "log_directories": {name: one.logging_dir for name, one in self._log_owners().items()},
         }
         position = {name: getattr(own, name) for name in _POSITION_FIELDS}

@@ -15,11 +15,10 @@ from importlib import import_module
 from typing import Any, Final
 
 from greedw_p2p import patches
-from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.objects.side_effects import followed_by
-from greedw_p2p.adapters.recipes.optimization import Optimization
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.restart.checkpoint import (
     ChangedAttributes,
     RestartCheckpoint,
@@ -27,8 +26,12 @@ from greedw_p2p.adapters.restart.checkpoint import (
     restore_optimizer_settings,
     try_encode,
 )
+from greedw_p2p.adapters.restart.epoch_numbers import epoch_numbers, restore_epoch_numbers
+from greedw_p2p.adapters.restart.script_variables import ScriptVariables
 from greedw_p2p.adapters.restart.second_models import SecondModels
+from greedw_p2p.adapters.restart.shared_variables import SharedVariables
 from greedw_p2p.adapters.script_code.origins import class_names
+from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.programs.type_guards import attributes_of
 
@@ -70,9 +73,9 @@ def reuse_log_versions(package: Package, checkpoint: RestartCheckpoint) -> None:
 class FitRestarts:
     """Writes the restart checkpoints of one ``fit`` call, and continues from one."""
 
-    def __init__(
-        self, trainer: LightningTrainer, package: Package, checkpoint: RestartCheckpoint | None
-    ) -> None:
+    def __init__(self, trainer: LightningTrainer, package: Package, session: ScriptSession) -> None:
+        checkpoint = session.restart_checkpoint
+        self._shared: Final = SharedVariables(session)
         self._trainer, self._checkpoint = trainer, checkpoint
         self._framework_attributes = {
             *attributes_of(package.LightningModule()),
@@ -97,25 +100,28 @@ class FitRestarts:
         self._usable = [] if checkpoint is None else [checkpoint]
         """The checkpoints from which a restart may continue."""
 
-    def start(
-        self, optimization: Optimization, search: InputSearch, replacements: ExitStack
-    ) -> None:
+    def start(self, recipe: Recipe, replacements: ExitStack) -> None:
         """Jump to the checkpoint's state, if any. Call it after all ``on_train_start`` hooks."""
-        self._optimization = optimization
-        self._search = search
-        trainer, state, module = self._trainer, self._state, optimization.model
+        self._recipe = recipe
+        trainer, state, module = self._trainer, self._state, recipe.model
         callbacks = [one for one in trainer.callbacks if "ProgressBar" not in class_names(one)]
         metrics = [one for one in module.modules() if "Metric" in class_names(one)]
         owners = [module, *metrics, *callbacks]
         self._attributes = ChangedAttributes(owners, {*self._framework_attributes, "file_exists"})
         self._models = SecondModels(callbacks, module)
+        extended = [*owners, trainer.datamodule]
+        self._variables = ScriptVariables(module, extended, covered=owners)
         for callback in trainer.checkpoint_callbacks if self._replaceable else ():
             if hasattr(callback, "file_exists"):
                 exists = partial(self._file_exists, callback.file_exists)
                 replacements.enter_context(patches.replace(callback, "file_exists", exists))
+        if shared := self._shared.load():
+            self._models.restore(shared["models"])
+            self._attributes.restore(shared["attributes"])
+            self._variables.restore(shared["variables"])
         if not state:
             return
-        restore_optimizer_settings(self._optimization, state["optimizer"])
+        restore_optimizer_settings(recipe.optimization, state["optimizer"])
         trainer.callback_metrics.update(state["callback_metrics"])
         trainer.logged_metrics.update(state["logged_metrics"])
         trainer.should_stop = state["should_stop"]
@@ -132,6 +138,9 @@ class FitRestarts:
         for writer in self.csv_writers() if self._state else ():
             if stored := self._state["csv"].get(writer.metrics_file_path):
                 _restore_csv(writer, *stored)
+
+        # The record of the set-up precedes this, so that a further job gets these changes.
+        self._restore_variables()
 
         def after_batch(*_: object) -> None:
             # With accumulation, a validation may follow any batch of the next step.
@@ -156,6 +165,10 @@ class FitRestarts:
             with suppress(OSError), (checkpoint.path / _SAVED_FILES).open("ab") as file:
                 file.write(os.fsencode(path) + b"\0")
 
+    def note_full_checkpoint(self) -> None:
+        """Note that the script has saved the current step."""
+        self._shared.add(self._trainer.global_step, self._script_state)
+
     def complete_epoch_means(self) -> None:
         """Add the batches from before the restart to the values that have been logged since."""
         results = self._trainer.fit_loop.epoch_loop._results
@@ -179,14 +192,23 @@ class FitRestarts:
     def _save(
         self, remote_training: RemoteTraining, parts: Callable[[], dict[str, object]]
     ) -> None:
+        self._shared.update(remote_training.step, self._script_state)
         loggers = (one for one in self._trainer.loggers if _VERSIONED_LOGGERS & class_names(one))
         versions = {_key_of(logger): logger.version for logger in loggers}
         saved = remote_training.save_restart(lambda: {_VERSIONS: versions, **parts()})
         if saved is not None:
             self._usable = [one for one in (*self._usable, saved) if one.path.exists()]
 
+    def _script_state(self) -> dict[str, object]:
+        recipe = self._recipe
+        return {
+            "attributes": self._attributes.state(),
+            "models": self._models.state(lambda: (one.value for one in recipe.search.inputs())),
+            "variables": self._variables.state(recipe.module),
+        }
+
     def _loop_state(self, *, is_in_epoch: bool) -> dict[str, object]:
-        trainer = self._trainer
+        trainer, recipe = self._trainer, self._recipe
         results = trainer.fit_loop.epoch_loop._results
         means = {
             key: (one.value, one.cumulated_batch_size if one.meta.is_mean_reduction else None)
@@ -205,10 +227,10 @@ class FitRestarts:
             "progress": {key: one.state_dict() for key, one in _trackers(trainer.fit_loop)},
             "log_step": trainer.fit_loop.epoch_loop._batches_that_stepped,
             "validation_log_steps": dict(_validation_log_steps(trainer)),
-            "optimizer": optimizer_settings(self._optimization),
+            "optimizer": optimizer_settings(recipe.optimization),
             "declared": {key: one for key, one in declared.items() if one and try_encode(one)},
-            "attributes": self._attributes.state(),
-            "models": self._models.state(lambda: (one.value for one in self._search.inputs())),
+            **self._script_state(),
+            "epoch_numbers": epoch_numbers(recipe) if is_in_epoch else {},
             # The trainer's properties of these names would compute the epoch's means too early.
             "callback_metrics": dict(trainer._logger_connector._callback_metrics),
             "logged_metrics": dict(trainer._logger_connector._logged_metrics),
@@ -229,10 +251,16 @@ class FitRestarts:
         self._models.restore(state.get("models", {}))
         self._attributes.restore(state["attributes"])
 
+    def _restore_variables(self) -> None:
+        if "variables" in self._state:
+            self._variables.restore(self._state["variables"])
+
     def _enter_epoch(self, fetcher: Iterator[object]) -> None:
         """Undo the start of an epoch that is partly done, and skip its finished batches."""
         if self._state.get("is_in_epoch"):
             self._restore_progress()
+            self._restore_variables()
+            restore_epoch_numbers(self._recipe, self._state.get("epoch_numbers", {}))
             for _ in range(self._trainer.fit_loop.epoch_loop.batch_progress.current.completed):
                 next(fetcher)
         self._state = {}

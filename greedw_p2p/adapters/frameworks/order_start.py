@@ -26,7 +26,8 @@ from greedw_p2p.adapters.user_process.order_guard import JOB_ORDER, LOADER_READS
 from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.host import print_note
-from greedw_p2p.programs.seeding import seed_of
+from greedw_p2p.programs.seeding import entropy_state, seed_of
+from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.record import unpack
 
 
@@ -37,6 +38,8 @@ def observe_loader(
     orders = recipe.orders
     if session.earlier_trainings:  # its jobs must not repeat their orders
         orders.seed = seed_of(orders.seed, zlib.crc32(generator_states())) % 2**62
+    default_seed, _ = entropy_state()
+    orders.has_known_generators = torch.initial_seed() != default_seed
     hooks.is_prefetching = prefetched > 0
     orders.reading = reading_of(recipe.loader, prefetched)
     orders.observe(hooks.watch, recipe.settings.first_step // recipe.settings.steps_per_epoch)
@@ -56,6 +59,8 @@ def resume_loader(
     # Any persistent loader draws its seed again, which shifts later draws such as dropout.
     loaders = base_of(recipe.loader), *other_loaders
     is_persistent = any(getattr(one, "persistent_workers", False) for one in loaders)
+    if has_jumped and is_persistent:
+        recipe.orders.has_known_generators = False
     if has_jumped and resume_sampler(
         session.restart_checkpoint, recipe, is_persistent=is_persistent
     ):

@@ -32,7 +32,9 @@ from greedw_p2p.adapters.restart.checkpoint import (
     optimizer_settings,
     restore_optimizer_settings,
 )
+from greedw_p2p.adapters.restart.loop_counters import LoopCounters
 from greedw_p2p.adapters.restart.loop_variables import LoopVariables
+from greedw_p2p.adapters.restart.shared_variables import SharedVariables
 from greedw_p2p.adapters.script_code.origins import call_stack
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
@@ -47,6 +49,7 @@ from greedw_p2p.pytorch.tensors import Module, Optimizer, Tensor, torch
 
 _VARIABLES: Final = "variables"
 _OPTIMIZER: Final = "optimizer"
+_COUNTERS: Final = "counters"
 _LEFT: Final = "left"
 """The parts of a restart checkpoint. With the last, a restart skips the loop."""
 
@@ -250,7 +253,7 @@ def _resumed(
         return msgspec.structs.replace(settings, first_step=0)
     if session.resume_point is None or session.resume_point.step <= settings.first_step:
         return settings
-    if session.restart_checkpoint is None:
+    if session.restart_checkpoint is None and SharedVariables(session).load() is None:
         print_warning(
             "the script's own variables, such as its best loss so far, start again from their "
             "initial values"
@@ -281,18 +284,25 @@ def _follow(
     frame = _loop_frame()
     assert frame is not None, "the script advances the loop"
     variables = LoopVariables(frame, recipe.model, step_type)
+    counters = LoopCounters(frame)
+    shared = SharedVariables(session)
+
+    def script_state() -> dict[str, object]:
+        return {_VARIABLES: variables.state(recipe.module), _COUNTERS: counters.state()}
 
     def parts() -> Mapping[str, object]:
-        return {
-            _VARIABLES: variables.state(recipe.module),
-            _OPTIMIZER: optimizer_settings(recipe.optimization),
-        }
+        return {**script_state(), _OPTIMIZER: optimizer_settings(recipe.optimization)}
 
     try:
         if (restart := session.restart_checkpoint) is not None:
             variables.restore(restart.read(_VARIABLES))
             if restart.has(_LEFT):
                 return
+            if restart.has(_COUNTERS):
+                counters.restore(restart.read(_COUNTERS))
+        elif saved := shared.load():
+            variables.restore(saved[_VARIABLES])
+            counters.restore(saved[_COUNTERS])
         has_set_rate = False
         for number, loss in steps:
             rates = learning_rates(recipe.optimizer)
@@ -301,6 +311,8 @@ def _follow(
                 has_set_rate = True
                 _recommend_scheduler(recipe, number)
             if remote_training.save_restart(parts) is None:
+                if remote_training.is_at_kept_step:
+                    shared.add(number, script_state)
                 remote_training.record_resume_point()
     except GeneratorExit:
         if _is_left_on_purpose():

@@ -19,11 +19,13 @@ from greedw_p2p.adapters.frameworks.trainer_scaler import StoredScaler
 from greedw_p2p.adapters.frameworks.trainer_values import TrainerValues
 from greedw_p2p.adapters.guards.gradient_access import skipping_absent
 from greedw_p2p.adapters.libraries.private_names import RunKind
+from greedw_p2p.adapters.loaders.evaluations import Evaluations, EvaluationSeeds, SeedDraws
 from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
 from greedw_p2p.adapters.loaders.loader_layers import Loader
 from greedw_p2p.adapters.loaders.reading import check_loader
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.machine.debugging import without_breakpoints
+from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.adapters.recipes.loss_scale import LossScale
 from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler, repeatable_schedulers
 from greedw_p2p.adapters.recipes.recipe import Recipe
@@ -130,7 +132,7 @@ class _TrainerAdapter:
         self.remote_training: RemoteTraining | None = None
         self._recipe: Recipe | None = None
         self.replacements: Final = ExitStack()
-        self._restarts: Final = TrainerRestarts(trainer, session.restart_checkpoint)
+        self._restarts: Final = TrainerRestarts(trainer, session)
         self._has_begun = False
         self._stored_scaler: Final = StoredScaler(trainer)
         self._scalers: list[tuple[Any, object]] = []
@@ -297,9 +299,10 @@ class _TrainerAdapter:
         )
         self._recipe = self._loss.bind(recipe)
         self._session.watch_optimizer(optimizer)
-        self._restarts.start(recipe.optimization, recipe.search)
+        self._restarts.start(self._recipe)
         if not self._session.is_member:
             self.replacements.enter_context(self._loader_hooks.installed())
+            recipe.orders.evaluations = partial(self._evaluations, settings.steps_per_epoch)
             observe_loader(self._session, self._recipe, self._loader_hooks, prefetched=1)
             has_jumped = self._session.resume_point is not None
             resume_loader(self._session, self._recipe, has_jumped=has_jumped)
@@ -309,6 +312,7 @@ class _TrainerAdapter:
 
     def _on_epoch_begin(self, *_: object, **__: object) -> None:
         self._batches_done = 0
+        self._restarts.begin_epoch()
         self._loader_hooks.begin_epoch()
         if self._recipe and self.remote_training and self._has_begun:
             step = self.remote_training.step
@@ -329,7 +333,28 @@ class _TrainerAdapter:
         arguments = self._trainer.args
         if self.remote_training is not None and not arguments.save_only_model:
             path = os.path.join(arguments.output_dir, f"checkpoint-{self.remote_training.step}")
+            self._restarts.note_full_checkpoint()
             self.remote_training.record_full_checkpoint(os.path.abspath(path))
+
+    def _evaluations(self, epoch_steps: int) -> Evaluations:
+        trainer = self._trainer
+        arguments, delay = trainer.args, math.ceil(trainer.args.eval_delay or 0)
+        if arguments.eval_strategy == "steps":
+            period, first = int(trainer.state.eval_steps), delay
+        elif arguments.eval_strategy == "epoch":
+            period, first = epoch_steps, delay * epoch_steps
+        else:
+            return Evaluations()
+        data: Any = trainer.eval_dataset
+        draws = SeedDraws(len(data) if is_a(data, dict) else 1)
+        if not arguments.dataloader_persistent_workers:
+            seeds = EvaluationSeeds(each=draws)
+        elif getattr(trainer, "_eval_dataloaders", None):  # their workers have started
+            seeds = EvaluationSeeds()
+        else:
+            seeds = EvaluationSeeds(once=draws)
+        passed = max(trainer.state.global_step, first - 1)
+        return Evaluations(epoch_steps, period, passed, seeds=seeds)
 
     def _settings(self, batches: int) -> ScriptSettings:
         arguments, state = self._trainer.args, self._trainer.state

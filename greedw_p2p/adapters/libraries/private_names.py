@@ -228,6 +228,8 @@ def _model_rows() -> Iterator[PrivateName]:
 def _loader_rows() -> Iterator[PrivateName]:
     torch = _module("torch")
     yield from _rows(_class("torch", "utils.data.DataLoader"), _SCRIPTS, "_get_iterator")
+    loader = _instance("torch", "DataLoader", lambda torch: torch.utils.data.DataLoader([0]))
+    yield from _rows(loader, _FIT, "_iterator")
     yield from _rows(torch, _SCRIPTS, "utils.data._utils.worker._worker_info")
     yield from _rows(
         torch, _SCRIPTS,

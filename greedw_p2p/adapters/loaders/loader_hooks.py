@@ -138,7 +138,8 @@ class LoaderHooks:
 
     def _note_iterator(self, iterator: LoaderIterator, loader: Loader) -> None:
         """Note the training's new iterator, before its workers start."""
-        if self.watch.job_presets is not None and loader.generator is None:
+        watch = self.watch
+        if watch.job_presets is not None and watch.isolates_global and loader.generator is None:
             # Under python, the iterator's seed advances the generator of the next model.
             torch.empty((), dtype=torch.int64).random_()
         if loader.num_workers:

@@ -10,6 +10,7 @@ from typing import Final, Self, TypeAlias
 import numpy as np
 from msgspec import field
 
+from greedw_p2p.adapters.loaders.evaluations import Evaluations
 from greedw_p2p.adapters.loaders.sampler_state import Values
 from greedw_p2p.errors import CheckpointError, MalformedMessageError
 from greedw_p2p.record import Record, pack, unpack
@@ -56,11 +57,15 @@ class OrderRecord(Record, frozen=True):
     """A sample order.
 
     Attributes:
-        seed: seeds the global generators for each epoch after the recorded one.
+        seed: seeds the global generators for each epoch after the recorded one, unless the record
+            ``continues_generators``.
         reading: applies to those epochs.
         epoch: None if no draw has been observed. All epochs are seeded then.
         script_generators: the states of the shared generators outside the sampler, for a restart.
         shares_generator: that of ``SamplerWatch``, for a restart.
+        evaluations: those that follow the recorded draws.
+        continues_generators: whether only the loaders draw from the global generators, so that
+            their recorded states give the later epochs the order of ``python``.
     """
 
     seed: int
@@ -68,6 +73,8 @@ class OrderRecord(Record, frozen=True):
     epoch: EpochRecord | None = None
     script_generators: Values = field(default_factory=dict[str, bytes])
     shares_generator: bool = False
+    evaluations: Evaluations = field(default_factory=Evaluations)
+    continues_generators: bool = False
 
     def encode(self) -> bytes:
         """Return the stored form."""

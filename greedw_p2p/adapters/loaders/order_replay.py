@@ -16,7 +16,13 @@ from greedw_p2p.adapters.loaders.order_record import (
     Presets,
     indices_of,
 )
-from greedw_p2p.adapters.loaders.sampler_state import SHARED, SamplerState, Values, differing
+from greedw_p2p.adapters.loaders.sampler_state import (
+    SCRIPT,
+    SHARED,
+    SamplerState,
+    Values,
+    differing,
+)
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.programs.seeding import seed_global_generators, seed_of
 
@@ -68,6 +74,7 @@ class OrderReplay:
         self._state = start.state
         self._private: Values = {}
         self._rest: Iterator[object] = iter(())
+        self._has_evaluated = False
 
     def epoch(self, number: int, batches: int) -> DrawnEpoch:
         """Return an epoch with at least that many batches, unless the sampler has fewer."""
@@ -76,6 +83,7 @@ class OrderReplay:
             return self._epochs[number]
         if not self._epochs or number < min(self._epochs):
             self._epochs.clear()
+            self._has_evaluated = False
             self._state = self._start.state.copy()
             self._private = self._state.generators(SHARED) | self._start.shared
             self._private |= self._record.script_generators
@@ -107,23 +115,36 @@ class OrderReplay:
         if recorded is not None and recorded.number == number:
             self._rest = self._repeat(recorded)
         else:
-            self._rest = self._draw_seeded(number, epoch)
+            self._rest = self._draw_later(number, epoch)
 
-    def _draw_seeded(self, number: int, epoch: DrawnEpoch) -> Iterator[object]:
-        state = self._state
-        seed_global_generators(seed_of(self._record.seed, number))
+    def _evaluate(self, number: int) -> None:
+        """Draw the seeds of an epoch's remaining evaluations."""
+        evaluations, generator = self._record.evaluations, self._state.generator
+        for _ in range(evaluations.count_in(number)):
+            evaluations.seeds.each.draw(generator)
+            if not self._has_evaluated:
+                evaluations.seeds.once.draw(generator)
+            self._has_evaluated = True
+
+    def _draw_later(self, number: int, epoch: DrawnEpoch) -> Iterator[object]:
+        state, is_seeded = self._state, not self._record.continues_generators
+        if number > self.first_epoch:
+            self._evaluate(number - 1)
+        if is_seeded:
+            seed_global_generators(seed_of(self._record.seed, number))
         before = state.values()
         state.set_epoch(number)
         if differing(state.generators(SHARED), before):
             epoch.shuffled = set(differing(state.values(), before))
         iterator: Iterator[object] = iter(())
-        shared = state.generators(SHARED)
+        shared = state.generators(SHARED if is_seeded else SCRIPT)
         for draws_seed in self._record.reading.openings:
             state.load(shared)  # the script's openings all have the same preset
             epoch.presets[OPENING] = state.values()
             iterator = iter(state.sampler)
-            # An order from the global generators does not depend on the loader's workers.
-            if (draws_seed or state.generator is None) and (number or not self._start.is_started):
+            # A seeded order does not depend on the loader's workers.
+            is_drawn = draws_seed or (is_seeded and state.generator is None)
+            if is_drawn and (number or not self._start.is_started):
                 state.draw_worker_seed()
         epoch.presets[0] = state.values()
         epoch.generators = set(state.generators())

@@ -1,12 +1,13 @@
 """The sample order of a script's job.
 
 A job continues the epoch that the script's loader has begun (``order_record.py``). In later epochs,
-a sampler with its own generator gives the same order as in the script alone. The global generators
-are seeded for each of them. A job of version 0.5 or earlier has no record, and seeds all epochs.
+a sampler with its own generator gives the same order as in the script alone. So does one that uses
+the global generators, if the script has seeded them and its steps draw nothing from them. Otherwise
+they are seeded for each epoch. A job of version 0.5 or earlier has no record, and seeds all epochs.
 """
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any, Final
 
@@ -14,11 +15,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.loaders.evaluations import Evaluations
 from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.order_record import EpochRecord, OrderRecord, Presets, Reading
 from greedw_p2p.adapters.loaders.order_replay import OrderReplay, ReplayStart
 from greedw_p2p.adapters.loaders.reading import check_loader
-from greedw_p2p.adapters.loaders.sampler_state import SCRIPT, SHARED, SamplerState, differing
+from greedw_p2p.adapters.loaders.sampler_state import (
+    GLOBAL,
+    SCRIPT,
+    SHARED,
+    SamplerState,
+    Values,
+    differing,
+)
 from greedw_p2p.adapters.loaders.sampler_watch import SamplerWatch
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.program_errors import ProgramError
@@ -60,6 +69,15 @@ class SamplerOrders:
         self.watch = SamplerWatch()
         """Observes the script's own sampler after ``observe``, which a member does not call."""
 
+        self.evaluations: Callable[[], Evaluations] = Evaluations
+        """Returns the framework's remaining evaluations."""
+
+        self.has_known_generators = False
+        """Whether the script has seeded the global generators, and no restart has shifted them."""
+
+        self.has_random_steps = True
+        """Whether a step or a sample draws from them. That is assumed until one is observed."""
+
         self.adopted: bytes | None = None
         """The argument of ``adopt``; None before the first job."""
 
@@ -78,11 +96,22 @@ class SamplerOrders:
     def record(self) -> bytes:
         """Return the state of the script's sampler, from which a job or a restart continues."""
         watch = self.watch
-        shared = self._own.generators(SHARED)
+        epoch = watch.record()
+        is_predictable = self.has_known_generators and not self.has_random_steps
         record = OrderRecord(
-            self.seed, self.reading, watch.record(), shared, watch.shares_generator
+            self.seed,
+            self.reading,
+            epoch,
+            self._own.generators(SHARED),
+            watch.shares_generator,
+            self.evaluations(),
+            continues_generators=is_predictable and epoch is not None,
         )
         return record.encode()
+
+    def global_states(self) -> Values:
+        """Return the states of the global generators."""
+        return self._own.generators(GLOBAL)
 
     def short_record(self) -> bytes:
         """Return ``record``, without its epoch if that is too large for a run's record."""
@@ -107,16 +136,24 @@ class SamplerOrders:
         presets = {call: differing(values, constants) for call, values in drawn.presets.items()}
         return EpochRecord(epoch, 0, presets)
 
-    def presets(self, epoch: int) -> Presets:
+    def follow_job(self) -> None:
+        """Give the script's sampler those of the job's random values that it cannot draw itself."""
+        is_continued = self._record.continues_generators and self.has_known_generators
+        self.watch.isolate((SCRIPT,) if is_continued else SHARED)
+        self.watch.job_presets = self._presets
+
+    def _presets(self, epoch: int) -> Presets:
         """Return the random values at an epoch's start that the script must take from the job."""
         if isinstance(drawn := attempt(lambda: self._replay.epoch(epoch, 1)), Unknown):
             return {}  # the comparison of the first batch reports it
         # PyTorch recommends one generator for all loaders with workers, and a job runs only one.
-        is_shared = self._has_workers and self.watch.shares_generator
+        is_isolated = self.watch.isolates_global
+        is_shared = is_isolated and self._has_workers and self.watch.shares_generator
         # A job of version 0.5 ignores that prefetching advances the sampler's generators too.
         is_exact = self.adopted and not is_shared
+        private = SHARED if is_isolated else SCRIPT
         names = drawn.shuffled | {
-            name for name in drawn.generators if name.startswith(SHARED) or not is_exact
+            name for name in drawn.generators if name.startswith(private) or not is_exact
         }
         return {
             call: {name: value for name, value in values.items() if name in names}

@@ -4,7 +4,8 @@ Rules:
 
 1. Until a job takes over, the watch only reads: it makes no draw and sets no value.
 2. While the script follows a job, its sampler draws from private states of the shared generators.
-   They are those of the job, which cannot know what else the script will draw.
+   They are those of the job, which cannot know what else the script will draw. If the job
+   continues the global generators, the sampler keeps the script's, and a guard compares the orders.
 3. A restarted script repeats the recorded draws of its epoch, and continues with the recorded
    values.
 """
@@ -224,10 +225,15 @@ class SamplerWatch:
         presets = draws.presets | {draws.count: self._values() | self._private}
         return EpochRecord(draws.epoch, draws.count, presets, draws.batches, self.shift)
 
-    def isolate(self) -> None:
-        """Keep the script's other draws from affecting the sampler."""
-        self._private_groups = SHARED
-        self._private = self._state.generators(SHARED) | self._private
+    @property
+    def isolates_global(self) -> bool:
+        """Whether the sampler has private states of the global generators."""
+        return GLOBAL in self._private_groups
+
+    def isolate(self, groups: tuple[str, ...] = SHARED) -> None:
+        """Keep the script's other draws from these generators from affecting the sampler."""
+        self._private_groups = tuple(sorted({*self._private_groups, *groups}))
+        self._private = self._state.generators(groups) | self._private
 
     def release(self) -> None:
         """Let the sampler use the script's generators again, between two epochs."""

@@ -265,9 +265,14 @@ class Recipe:
 
     def _observed_step(self) -> float:
         self.orders.begin_copy()  # a sampler may read the script's variables too
-        loss = self.small_loss(0, is_mean=True)
+        self.seed(0)
+        states = [self.orders.global_states()]
+        attempt(lambda: self.dataset[0])
+        states.append(self.orders.global_states())
+        loss = self.small_loss(0, is_mean=True)  # it sets the same seed after reading its samples
         # Hooks may write too. ``probe_step`` repeats this pass, and reports its error.
         attempt(gradient_norm, loss, self.model, self.optimized)
+        self.orders.has_random_steps = states != [self.orders.global_states()] * 2
         return float(loss.detach())
 
     def gradient_norm(self, loss: Tensor) -> float:

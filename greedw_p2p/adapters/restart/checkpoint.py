@@ -2,15 +2,16 @@
 
 A restarted script repeats its set-up, and then jumps to this state. The weights and the optimizer's
 moments are not included, because the job keeps them. The files are read with PyTorch's
-``weights_only``, which executes no code from them.
+``weights_only``, and only the script unpickles the objects in them (``pickled_values.py``).
 """
 
 import io
 import os
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
+from functools import cached_property
 from pathlib import Path, PurePath
 from typing import Any, Final, Self, TypeAlias
 
@@ -32,6 +33,7 @@ from greedw_p2p.adapters.restart.nested_items import (
     SEARCHED_DEPTH,
     NestedItems,
 )
+from greedw_p2p.adapters.restart.pickled_values import try_pickle, unpickle
 from greedw_p2p.adapters.restart.start_state import (
     decode_optimizer_state,
     encode_optimizer_state,
@@ -64,7 +66,9 @@ _SIZE_BYTES: Final = 8
 """A history's file is a series of encoded lists, each after its size."""
 
 _Stored: TypeAlias = bytes | Tensor | dict[str, Any] | None
-"""A dict has the starts of the value's histories, and the encoded rest."""
+"""A dict has the starts of the value's histories, and the encoded rest; or a pickle."""
+
+_PICKLE: Final = "pickle"
 
 _PICKLED_BYTES_MAX: Final = 2**16
 """More bytes are stored as a tensor, because ``torch.save`` converts bytes to text."""
@@ -172,8 +176,8 @@ def restore_optimizer_settings(optimization: Optimization, state: dict[str, Any]
 class ChangedAttributes:
     """The attributes of callbacks and similar objects that have changed during the training.
 
-    Few callbacks declare their state, such as a best score, to their framework. Only numbers,
-    text, arrays and containers of them are restored; a restart names the other attributes.
+    Few callbacks declare their state, such as a best score, to their framework. A restart names
+    the attributes that are neither plain data nor a pickled result, such as an open file.
     """
 
     def __init__(self, owners: Collection[object], ignored: Collection[str] = ()) -> None:
@@ -197,8 +201,26 @@ class ChangedAttributes:
                 or _versions_in(before) != versions
             ):
                 has_same_type = before is not None and type(before.value) is type(value)
-                state[key, name] = _encode_attribute(_plain(value) if has_same_type else value)
+                stored = _encode_attribute(_plain(value) if has_same_type else value)
+                state[key, name] = self._pickle(value, (key, name)) if stored is None else stored
         return state
+
+    def _pickle(self, value: object, place: Hashable) -> _Stored:
+        known = {name: one for name, one in self._known_objects.items() if name != place}
+        content = try_pickle(value, known)
+        return None if content is None else {_PICKLE: _as_tensor(content)}
+
+    @cached_property
+    def _known_objects(self) -> dict[Hashable, object]:
+        """The objects at the training's start, and the parts of the models among them."""
+        initial = {place: items.value for place, (items, _) in self._initial.items()}
+        known: dict[Hashable, Any] = {**self._owners}
+        known |= {place: one for place, one in initial.items() if not _is_data(type(one))}
+        for place, one in list(known.items()):
+            if is_a(one, torch.nn.Module):
+                parts = *one.named_modules(), *one.named_parameters(), *one.named_buffers()
+                known |= {(place, "part", name): part for name, part in parts if name}
+        return {place: one for place, one in known.items() if type(one) is not object}
 
     def has_initial_objects(self, key: tuple[str, int], name: str, value: object) -> bool:
         """Return whether a value consists of the objects that an attribute had at the start."""
@@ -209,11 +231,11 @@ class ChangedAttributes:
         """Load the result of ``state``."""
         lost: list[str] = []
         for (key, name), stored in state.items():
-            if stored is None or key not in self._owners:
+            value = None if stored is None else attempt(self._decode, stored)
+            if stored is None or isinstance(value, Unknown) or key not in self._owners:
                 lost.append(f"{key[0]}.{name}")
                 continue
             attributes = attributes_of(self._owners[key])
-            value = _decode_attribute(stored)
             current: Any = attributes.get(name)
             if value is not None and is_a(current, Enum):
                 attributes[name] = class_of(current)(value)
@@ -224,6 +246,11 @@ class ChangedAttributes:
         if lost and not self._has_warned:
             self._has_warned = True
             print_warning(f"the restart cannot restore {format_names(lost)}")
+
+    def _decode(self, stored: Any) -> Any:  # noqa: ANN401
+        if is_a(stored, dict) and _PICKLE in stored:
+            return unpickle(stored[_PICKLE].numpy(force=True).tobytes(), self._known_objects)
+        return _decode_attribute(stored)
 
     def _all(self) -> Iterator[tuple[tuple[str, int], str, Any]]:
         for key, owner in self._owners.items():
@@ -249,12 +276,14 @@ def _encode_attribute(value: object) -> _Stored:
         return None
     if (content := try_encode(without_unused_storage(rest, items.of_type(ARRAYS)))) is None:
         return None
-    stored: _Stored = content
-    if len(content) > _PICKLED_BYTES_MAX:
-        stored = torch.frombuffer(bytearray(content), dtype=torch.uint8)
+    stored: _Stored = _as_tensor(content) if len(content) > _PICKLED_BYTES_MAX else content
     if not starts:
         return stored
     return {"rest": stored, "starts": {path: one.entries for path, one in starts.items()}}
+
+
+def _as_tensor(content: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
 
 def _decode_attribute(stored: Any) -> Any:  # noqa: ANN401

@@ -1,7 +1,7 @@
 """The variables that the body of a plain loop changes, such as its best loss, for a restart.
 
 They are those of the function with the loop and of its module, and the attributes of the objects
-among them whose classes are defined beside the script.
+among them whose classes are defined beside the script. ``script_variables.py`` finds the others.
 """
 
 import ctypes
@@ -14,17 +14,17 @@ from typing import Any, Final
 from greedw_p2p.adapters.recipes.recipe import named_tensors
 from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes
 from greedw_p2p.adapters.restart.histories import HISTORIES
-from greedw_p2p.adapters.restart.nested_items import NestedItems
+from greedw_p2p.adapters.restart.script_variables import (
+    OPAQUE,
+    ScriptVariables,
+    arrays_in,
+    is_large,
+    storage_of,
+)
 from greedw_p2p.adapters.restart.second_models import SecondModels
 from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.programs.type_guards import attributes_of
-from greedw_p2p.pytorch.tensors import Module, torch
-
-_ITEMS_MAX: Final = 100_000
-"""A container with more items before the training is taken for data, and is not watched."""
-
-_OPAQUE: Final = object()
-"""Stands for a value that a copy cannot replace, so that a restart names its variable."""
+from greedw_p2p.pytorch.tensors import Module
 
 
 class Variables:
@@ -43,12 +43,13 @@ class LoopVariables:
         self._step_type = step_type
         self._copies = [Variables() for _ in self._namespaces()]
         named = [item for namespace in self._namespaces() for item in namespace.items()]
-        self._data = {id(value): value for _, value in named if _is_large(value)}
+        self._data = {id(value): value for _, value in named if is_large(value)}
         self._refresh(model)
         directory = os.path.dirname(frame.f_code.co_filename)
         objects = {id(v): v for _, v in named if _is_helper(v, directory)}.values()
         self._changed = ChangedAttributes([*self._copies, *objects])
         self._models = SecondModels([*self._copies, *objects], model)
+        self._others: Final = ScriptVariables(model, covered=[frame, frame.f_globals, *objects])
 
     def state(self, module: Module) -> dict[str, Any]:
         """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
@@ -59,7 +60,7 @@ class LoopVariables:
         for index, namespace in enumerate(self._namespaces()):
             key = Variables.__name__, index
             for name, value in vars(self._copies[index]).items():
-                is_new = value is _OPAQUE and (key, name) in changed
+                is_new = value is OPAQUE and (key, name) in changed
                 if is_new and self._changed.has_initial_objects(key, name, namespace[name]):
                     del changed[key, name]
         steps = [
@@ -67,7 +68,8 @@ class LoopVariables:
             for namespace in self._namespaces()
         ]
         models = self._models.state(lambda: named_tensors(module).values())
-        return {"changed": changed, "steps": steps, "models": models}
+        others = self._others.state(module)
+        return {"changed": changed, "steps": steps, "models": models, "others": others}
 
     def restore(self, state: dict[str, Any]) -> None:
         """Load the result of ``state``, and warn of the variables that it lacks."""
@@ -77,29 +79,29 @@ class LoopVariables:
         for namespace, copy, old, steps in zip(
             self._namespaces(), self._copies, before, state["steps"], strict=True
         ):
-            namespace.update({n: v for n, v in vars(copy).items() if v is not old.get(n, _OPAQUE)})
+            namespace.update({n: v for n, v in vars(copy).items() if v is not old.get(n, OPAQUE)})
             namespace.update({name: self._step_type(*fields) for name, fields in steps.items()})
         if sys.version_info < (3, 13):  # f_locals is a copy
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), 0)
+        if "others" in state:
+            self._others.restore(state["others"])
 
     def _namespaces(self) -> list[dict[str, Any]]:
         frame = self._frame
         return [frame.f_globals, frame.f_locals] if self._has_locals else [frame.f_globals]
 
     def _refresh(self, model: Module) -> None:
-        weights = set(map(_storage_of, named_tensors(model).values())) - {0}
+        weights = set(map(storage_of, named_tensors(model).values())) - {0}
         for copy, namespace in zip(self._copies, self._namespaces(), strict=True):
             vars(copy).clear()
             for name, value in namespace.items():
                 if name.startswith("__") or type(value) is self._step_type:
                     continue
                 # A view of the weights, as in model.state_dict(), must keep following them.
-                is_opaque = id(value) in self._data or not weights.isdisjoint(_storages_in(value))
-                setattr(copy, name, _OPAQUE if is_opaque else value)
-
-
-def _is_large(value: object) -> bool:
-    return NestedItems(value, _ITEMS_MAX + 1).count > _ITEMS_MAX
+                is_opaque = id(value) in self._data or not weights.isdisjoint(
+                    map(storage_of, arrays_in(value))
+                )
+                setattr(copy, name, OPAQUE if is_opaque else value)
 
 
 def _is_helper(value: object, directory: str) -> bool:
@@ -112,14 +114,4 @@ def _is_helper(value: object, directory: str) -> bool:
     modules = (str(base.__module__) for base in kind.__mro__)
     if not is_own or any(name.startswith(("torch.", "greedw")) for name in modules):
         return False
-    return bool(kind.__dictoffset__) and not _is_large(attributes_of(value))
-
-
-def _storages_in(value: object) -> set[int]:
-    rest, _ = HISTORIES.split(value)
-    return set(map(_storage_of, NestedItems(rest).of_type(torch.Tensor)))
-
-
-def _storage_of(value: Any) -> int:  # noqa: ANN401
-    is_dense = type(value) in {torch.Tensor, torch.nn.Parameter} and value.layout == torch.strided
-    return value.untyped_storage().data_ptr() if is_dense else 0
+    return bool(kind.__dictoffset__) and not is_large(attributes_of(value))

@@ -10,7 +10,6 @@ from greedw_p2p.adapters.restart.checkpoint import try_encode
 from greedw_p2p.adapters.user_process.divergence import Divergence
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.host import print_warning
 
 SCRIPT_ORDER: Final = "script-order"
 JOB_ORDER: Final = "job-order"
@@ -23,6 +22,10 @@ _SHORT_JOBS_MAX: Final = 3
 it has computed fewer steps than the script has while waiting for it."""
 
 _CHANGED: Final = "changed the order of the samples"
+_HIDDEN: Final = (
+    "its loader does not open its sampler in each epoch. To train on the cluster, use a plain "
+    "DataLoader with persistent_workers=True"
+)
 
 
 class OrderGuard:
@@ -38,7 +41,6 @@ class OrderGuard:
         """The script's own steps between that job and the one before."""
 
         self._short_jobs = 0
-        self._has_warned = False
 
     def begin_epoch(self, step: int, epoch: int, diverge: Callable[[Divergence], None]) -> None:
         """Check the start of an epoch, before the loader opens it."""
@@ -73,8 +75,7 @@ class OrderGuard:
         orders = self._orders
         if orders.watch.has_opened or orders.adopted is None:  # otherwise a restart has loaded it
             orders.adopt(orders.record())
-        orders.watch.isolate()
-        orders.watch.job_presets = orders.presets
+        orders.follow_job()
         self._own_steps = step - self._followed.stop
         self._followed = range(step, step)
 
@@ -92,8 +93,7 @@ class OrderGuard:
 
     def _compare(self, epoch: int, position: int) -> Divergence | None:
         if (own := self._orders.watch.batch_at(position)) is None:
-            self._warn_of_hidden_order()
-            return None
+            return Divergence.unverified(_HIDDEN)
         try:
             if own == self._orders.batch(epoch, position):
                 return None
@@ -103,12 +103,3 @@ class OrderGuard:
             return Divergence.unverified(f"a copy of the sampler fails with {error!r}")
         self._short_jobs = self._short_jobs + 1 if len(self._followed) < self._own_steps else 0
         return Divergence(_CHANGED, is_lasting=self._short_jobs >= _SHORT_JOBS_MAX)
-
-    def _warn_of_hidden_order(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            print_warning(
-                "the loader does not open its sampler in each epoch, so the job draws its own "
-                "sample order and ignores changes to the sampler. To avoid that, use a plain "
-                "DataLoader with persistent_workers=True"
-            )

@@ -3,10 +3,13 @@
 import contextlib
 import copy
 import io
+import runpy
 import shutil
+import sys
 import tempfile
 import time
 from collections import defaultdict
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,6 +18,7 @@ import numpy as np
 import pytest
 
 import greedw
+from greedw_p2p.errors import CheckpointError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -44,8 +48,11 @@ def planned_optimizer(recipe, step):
     return optimizer.state_dict() | {"state": {}}
 
 
-class Job:
-    """A job whose loss and weights are the number of the step."""
+class Job(contextlib.nullcontext):
+    """A job whose loss and weights are the number of the step.
+
+    Without a library's base class, a restart would restore it as an object of the script.
+    """
 
     allows_local_sgd, return_step, allows_jobs = False, None, True
     own_time_s, excluding_time = staticmethod(time.monotonic), contextlib.nullcontext
@@ -57,6 +64,7 @@ class Job:
     def __init__(self, directory, kills=(), *, is_full=False):
         self.directory, self.kills, self.is_full = directory, list(kills), is_full
         self.settings, self.points, self.loaded = None, [], set()
+        self.shared_directory = None
 
     def wait_for_norm(self, _step):
         pass
@@ -93,7 +101,7 @@ class Job:
     def reach(self, place):
         if place in self.kills:
             self.kills.remove(place)
-            self.is_full = False
+            self.is_full = self.shared_directory is not None
             raise Killed
 
     def begin(self, recipe):
@@ -124,6 +132,7 @@ class Job:
             point = self.points[-1] if self.points else None
             session = scripts("session").ScriptSession(False, self.begin, resume_point=point)
             self.checkpoint = session.restart_checkpoint
+            session.shared_directory = self.shared_directory
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(scripts("user_process.job_follower"), "KeptState", load)
                 try:
@@ -308,8 +317,9 @@ def test_restarted_loop_stays_ended_after_a_break_but_not_after_an_exception(tmp
         patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
         model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=9):
-            printed.write(str(step.number))
+        train = partial(greedw.train, model, loader, optimizer, lambda m, b: m(b).sum(), epochs=9)
+        for number, step in enumerate(train(), 1):
+            printed.write(str(number))
             reach(f"body {step.number}")
             if step.number == BEST_STEP:
                 break
@@ -359,3 +369,180 @@ def test_restarted_loop_keeps_the_state_of_a_scheduler_that_it_steps_itself(tmp_
         return plateau.best, plateau.num_bad_epochs
 
     assert_restarts_change_nothing(tmp_path, capsys, script)
+
+
+TRACKER = """
+best = 99.0
+
+def is_best(score):
+    global best
+    earlier, best = best, min(best, score)
+    return score < earlier
+"""
+
+KEEPING_BEST = """
+import argparse, copy, dataclasses, torch, greedw, tracker
+
+best_score, best_model, trained, epochs = 99.0, None, None, 0
+settings, scores, saved = argparse.Namespace(best=99.0), [], []
+
+@dataclasses.dataclass
+class Result:
+    score: float
+
+class Stopper:
+    lowest = 99.0
+    def __init__(self):
+        self.best = 99.0
+
+def make_comparison():
+    best = 99.0
+    def is_best(score):
+        nonlocal best
+        earlier, best = best, min(best, score)
+        return score < earlier
+    return is_best
+
+is_best = make_comparison()
+
+def evaluate(model, stopper, local):
+    global best_score, best_model, trained
+    score, trained = abs(model.bias.item() - 6), model
+    scores.append(Result(score))
+    comparisons = {
+        "global": score < best_score, "module": tracker.is_best(score), "closure": is_best(score),
+        "namespace": score < settings.best, "class": score < Stopper.lowest,
+        "object": score < stopper.best, "local": score < local["best"],
+    }
+    saved.extend((name, score) for name, is_better in comparisons.items() if is_better)
+    if score < best_score:
+        best_model = copy.deepcopy(model)
+    best_score = min(best_score, score)
+    settings.best = Stopper.lowest = stopper.best = local["best"] = best_score
+
+def begin_epoch(model):
+    global epochs
+    epochs += 1
+    model.decay *= 0.5
+
+class Model(torch.nn.Linear):
+    def forward(self, labels):
+        return {"loss": self.bias.sum(), "logits": labels}
+
+def main():
+    model, stopper, local, data = Model(1, 1), Stopper(), {"best": 99.0}, [{"labels": 1.0}] * 12
+    model.decay = 1.0
+    loader, seen = torch.utils.data.DataLoader(data, 2), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    if FRAMEWORK == "trainer":
+        import transformers
+
+        class Hooks(transformers.TrainerCallback):
+            def on_epoch_begin(self, *_, **__):
+                begin_epoch(model)
+
+        class Trainer(transformers.Trainer):
+            evaluations = 0
+            def evaluate(self, *_, **__):
+                self.evaluations += 1
+                seen.append(self.evaluations)
+                evaluate(model, stopper, local)
+                return {}
+
+        arguments = transformers.TrainingArguments(
+            OUT, per_device_train_batch_size=2, eval_strategy="steps", eval_steps=2,
+            save_steps=2, report_to="none", use_cpu=True,
+        )
+        Trainer(model, arguments, None, data, data, callbacks=[Hooks()]).train()
+    elif FRAMEWORK == "lightning":
+        import lightning.pytorch as pl
+
+        class Task(pl.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.model = model
+            def on_train_epoch_start(self):
+                begin_epoch(model)
+            def training_step(self, batch):
+                return self.model(**batch)["loss"]
+            def validation_step(self, _batch):
+                evaluate(model, stopper, local)
+            def configure_optimizers(self):
+                return optimizer
+
+        pl.Trainer(
+            max_epochs=3, val_check_interval=2, num_sanity_val_steps=0, accelerator="cpu",
+            logger=False, default_root_dir=OUT, enable_model_summary=False,
+        ).fit(Task(), loader, [torch.ones(1)])
+    else:
+        loss = lambda model, batch: model(**batch)["loss"]
+        steps = greedw.train(model, loader, optimizer, loss, epochs=3, keep_every=2)
+        for number, step in enumerate(step for step in steps if step.number % 2 == 0):
+            seen.append(number)
+            evaluate(model, stopper, local)
+    assert trained is model
+    return best_model.bias.item(), saved, [one.score for one in scores], seen, epochs, model.decay
+
+result = main()
+"""
+
+
+@pytest.fixture(params=["trainer", "lightning", "loop"])
+def keeping_best(request, tmp_path):
+    framework = request.param
+    (tmp_path / "tracker.py").write_text(TRACKER)
+    (file := tmp_path / "script.py").write_text(KEEPING_BEST)
+
+    def script(session, patch, out):
+        if framework == "trainer":
+            module = pytest.importorskip("transformers.trainer", reason="pip install transformers")
+            patch.setattr(module.Trainer, "train", module.Trainer.train)
+            scripts("frameworks.trainer_adapter").install(session, module)
+        elif framework == "lightning":
+            module = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
+            patch.setattr(module.Trainer, "fit", module.Trainer.fit)
+            for kind in (module.loggers.CSVLogger, module.loggers.TensorBoardLogger):
+                patch.setattr(kind, "_get_next_version", kind._get_next_version)
+            scripts("frameworks.fit_adapter").install(session, module)
+        patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
+        patch.setattr("gc.collect", lambda: 0)
+        patch.syspath_prepend(tmp_path)
+        try:
+            names = runpy.run_path(file, {"FRAMEWORK": framework, "OUT": str(out)}, "__main__")
+        finally:
+            sys.modules.pop("tracker", None)
+        return names["result"]
+
+    return script
+
+
+def test_restarted_script_keeps_its_best_score_in_any_variable(tmp_path, capsys, keeping_best):
+    expected = Job(tmp_path).run(keeping_best)
+
+    assert expected[0][0] == BEST_STEP
+    assert Job(tmp_path, [3, 7, 9, 13, 15, "end"]).run(keeping_best) == expected
+    assert "cannot restore" not in capsys.readouterr().err
+
+
+def test_script_keeps_its_best_score_beside_a_full_checkpoint(tmp_path, capsys, keeping_best):
+    job = Job(tmp_path, [7, 13], is_full=True)
+    job.shared_directory = Path(tempfile.mkdtemp(dir=tmp_path))
+
+    (best, saved, *_), _ = job.run(keeping_best)
+
+    assert (best, saved) == Job(tmp_path).run(keeping_best)[0][:2]
+    assert len(list(job.shared_directory.iterdir())) == 2
+    assert "warning" not in capsys.readouterr().err
+
+
+def test_loop_whose_counter_cannot_be_restored_is_not_restarted(tmp_path):
+    def script(session, patch, _out):
+        patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
+        model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        steps = greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=9)
+        for _ in zip(range(6), steps, strict=False):
+            pass
+
+    with pytest.raises(CheckpointError, match=r"zip\(\) would count its steps from the beginning"):
+        Job(tmp_path, [4]).run(script)

@@ -1,6 +1,7 @@
 """sampled.py OUTPUT FRAMEWORK SAMPLER OPTION...: a training whose weights show its sample order.
 
 Each step adds its learning rate to the weights of its samples, and each step has another rate.
+With the option ``plain``, it has no dropout, and only ``drawing`` makes its hooks draw numbers.
 """
 
 import json
@@ -21,10 +22,12 @@ SAVED_STEP = 11
 STEPS = 5 if "rounds" in OPTIONS else 160 if "long" in OPTIONS else 40
 ACCUMULATE = 2 if "accumulation" in OPTIONS else 1
 WORKERS = int("workers" in OPTIONS or "persistent" in OPTIONS)
+IS_PLAIN = "plain" in OPTIONS
+VALIDATES = "validation" in OPTIONS
 
 multiprocessing.current_process().daemon = False  # a test's pool would forbid loader workers
 multiprocessing.set_start_method("fork", force=True)
-torch.manual_seed(0)
+torch.manual_seed(3)
 random.seed(0)
 rng = np.random.default_rng(0)
 generator = torch.Generator() if SAMPLER == "generator" else None
@@ -69,12 +72,43 @@ class Totals(torch.nn.Module):
         self.totals = torch.nn.Parameter(torch.zeros(SAMPLES))
         self.noise = torch.nn.Parameter(torch.zeros(8))
 
-    def forward(self, x):
-        noise = torch.nn.functional.dropout(self.noise.expand(len(x), 8), 0.5, self.training)
+    def forward(self, x, input_ids=None):
+        drops = self.training and not IS_PLAIN
+        noise = torch.nn.functional.dropout(self.noise.expand(len(x), 8), 0.5, drops)
         return {"loss": -self.totals[x].sum() - noise.sum() - len(x)}
 
 
+class Augmented(list):
+    def __getitem__(self, number):
+        torch.rand(1)
+        return super().__getitem__(number)
+
+
+class Repeated(torch.utils.data.BatchSampler):
+    def __iter__(self):
+        while True:
+            yield from super().__iter__()
+
+
+class InfiniteLoader(DataLoader):
+    """Keeps one iterator, and so its workers, for all epochs."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        repeated = Repeated(self.sampler, self.batch_size, drop_last=False)
+        object.__setattr__(self, "batch_sampler", repeated)
+        self.batches = super().__iter__()
+
+    def __iter__(self):
+        for _ in range(len(self)):
+            yield next(self.batches)
+
+
 data = [{"x": number} for number in range(SAMPLES)]
+if SAMPLER == "lengths":
+    data = [one | {"input_ids": [1] * (1 + one["x"] % 7)} for one in data]
+if "augmented" in OPTIONS:
+    data = Augmented(data)
 if SAMPLER == "endless":
     sampler = RandomSampler(data, replacement=True, num_samples=10**12)
 elif SAMPLER in {"shuffle", "generator"}:
@@ -84,18 +118,20 @@ else:
 if "uncopyable" in OPTIONS:
     sampler.numbers = (number for number in range(3))
 workers = {"num_workers": WORKERS, "persistent_workers": "persistent" in OPTIONS}
-loader = DataLoader(data, BATCH, sampler=sampler, generator=generator, **workers)
+loader_class = InfiniteLoader if "infinite" in OPTIONS else DataLoader
+loader = loader_class(data, BATCH, sampler=sampler, generator=generator, **workers)
 batch_sampler = loader.batch_sampler
 model = Totals()
 
 
 def after_step(step):
     assert loader.batch_sampler is batch_sampler
-    torch.rand(step)
+    if not IS_PLAIN or "drawing" in OPTIONS:
+        torch.rand(step)
     if "curriculum" in OPTIONS and step == 10:
         sampler.weights[1:] = 0
     if "evaluation" in OPTIONS and step % 8 == 0:
-        list(loader)
+        list(DataLoader(range(4)) if IS_PLAIN else loader)
 
 
 def plain_loop(optimizer, scheduler):
@@ -120,6 +156,9 @@ def lightning_fit(optimizer, scheduler):
         def training_step(self, batch):
             return self.model(**batch)["loss"]
 
+        def validation_step(self, _batch, _index, dataloader_idx=0):
+            pass
+
         def configure_optimizers(self):
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
@@ -132,7 +171,13 @@ def lightning_fit(optimizer, scheduler):
             if "save" in OPTIONS and trainer.global_step == SAVED_STEP:
                 trainer.save_checkpoint(f"{OUTPUT}.ckpt")
 
+    validation = [DataLoader(data[:4], BATCH, generator=generator, **workers)]
+    if "several" in OPTIONS:
+        validation.append(DataLoader(data[:4], BATCH, shuffle=True))
     pl.Trainer(
+        val_check_interval=3 if "interval" in OPTIONS else None,
+        check_val_every_n_epoch=None if "running" in OPTIONS else 1 + ("rare" in OPTIONS),
+        limit_val_batches=1.0 if VALIDATES else 0,
         accelerator="cpu",
         max_steps=STEPS,
         accumulate_grad_batches=ACCUMULATE,
@@ -141,22 +186,33 @@ def lightning_fit(optimizer, scheduler):
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
-    ).fit(Task(), loader, ckpt_path=f"{OUTPUT}.ckpt" if "resume" in OPTIONS else None)
+    ).fit(Task(), loader, validation, ckpt_path=f"{OUTPUT}.ckpt" if "resume" in OPTIONS else None)
 
 
 def trainer_train(optimizer, scheduler):
     import transformers  # noqa: PLC0415
 
     class Trainer(transformers.Trainer):
-        def _get_train_sampler(self, *_):
-            return sampler
+        def _get_train_sampler(self, *arguments):
+            return super()._get_train_sampler(*arguments) if SAMPLER == "lengths" else sampler
 
     class Hooks(transformers.TrainerCallback):
         def on_step_end(self, _arguments, state, *_, **__):
             after_step(state.global_step)
 
+    def collate(samples):
+        return {"x": torch.tensor([one["x"] for one in samples])}
+
+    grouping = {"group_by_length": True}
+    if hasattr(transformers.TrainingArguments, "train_sampling_strategy"):
+        grouping = {"train_sampling_strategy": "group_by_length"}
+    strategy = "steps" if "interval" in OPTIONS else "epoch"
     arguments = transformers.TrainingArguments(
         f"{OUTPUT}-trainer",
+        eval_strategy=strategy if VALIDATES else "no",
+        eval_steps=3,
+        eval_delay=0 if "rare" not in OPTIONS else 13 if strategy == "steps" else 3,
+        **(grouping if SAMPLER == "lengths" else {}),
         max_steps=STEPS,
         per_device_train_batch_size=BATCH,
         gradient_accumulation_steps=ACCUMULATE,
@@ -169,6 +225,10 @@ def trainer_train(optimizer, scheduler):
         **{f"dataloader_{name}": value for name, value in workers.items()},
     )
     parts = {"callbacks": [Hooks()], "optimizers": (optimizer, scheduler)}
+    if SAMPLER == "lengths":
+        parts["data_collator"] = collate
+    if VALIDATES:
+        parts["eval_dataset"] = {"a": data[:4], "b": data[4:8]} if "several" in OPTIONS else data
     checkpoint = f"{OUTPUT}-trainer/checkpoint-{SAVED_STEP}" if "resume" in OPTIONS else None
     Trainer(model, arguments, train_dataset=data, **parts).train(checkpoint)
 

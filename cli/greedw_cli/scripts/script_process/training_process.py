@@ -100,6 +100,8 @@ class TrainingProcess:
             os.register_at_fork(
                 after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
             )
+        if self._record.shared:
+            session.shared_directory = Path(os.fsdecode(self._record.shared))
         delay_interrupts(self._record.id)
 
     def exclude_set_up(self, cpu_s: float) -> None:
