@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from greedw_p2p import patches
+from greedw_p2p.adapters.frameworks.shared_variables import SharedVariables
 from greedw_p2p.adapters.objects.side_effects import assigned, followed_by
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.restart.checkpoint import (
@@ -21,7 +22,6 @@ from greedw_p2p.adapters.restart.checkpoint import (
 from greedw_p2p.adapters.restart.epoch_numbers import epoch_numbers, restore_epoch_numbers
 from greedw_p2p.adapters.restart.script_variables import ScriptVariables
 from greedw_p2p.adapters.restart.second_models import SecondModels
-from greedw_p2p.adapters.restart.shared_variables import SharedVariables
 from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining

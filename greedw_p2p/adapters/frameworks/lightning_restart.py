@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from greedw_p2p import patches
+from greedw_p2p.adapters.frameworks.shared_variables import SharedVariables
 from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.objects.side_effects import followed_by
@@ -29,7 +30,6 @@ from greedw_p2p.adapters.restart.checkpoint import (
 from greedw_p2p.adapters.restart.epoch_numbers import epoch_numbers, restore_epoch_numbers
 from greedw_p2p.adapters.restart.script_variables import ScriptVariables
 from greedw_p2p.adapters.restart.second_models import SecondModels
-from greedw_p2p.adapters.restart.shared_variables import SharedVariables
 from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining

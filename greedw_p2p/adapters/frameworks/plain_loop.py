@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from greedw_p2p.adapters.frameworks.order_start import resume_sampler
+from greedw_p2p.adapters.frameworks.shared_variables import SharedVariables
 from greedw_p2p.adapters.libraries.private_names import RunKind
 from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
@@ -34,7 +35,6 @@ from greedw_p2p.adapters.restart.checkpoint import (
 )
 from greedw_p2p.adapters.restart.loop_counters import LoopCounters
 from greedw_p2p.adapters.restart.loop_variables import LoopVariables
-from greedw_p2p.adapters.restart.shared_variables import SharedVariables
 from greedw_p2p.adapters.script_code.origins import call_stack
 from greedw_p2p.adapters.session import SESSIONS, ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining

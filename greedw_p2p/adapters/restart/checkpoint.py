@@ -214,7 +214,7 @@ class ChangedAttributes:
     def _known_objects(self) -> dict[Hashable, object]:
         """The objects at the training's start, and the parts of the models among them."""
         initial = {place: items.value for place, (items, _) in self._initial.items()}
-        known: dict[Hashable, Any] = {**self._owners}
+        known = dict[Hashable, Any](self._owners.items())
         known |= {place: one for place, one in initial.items() if not _is_data(type(one))}
         for place, one in list(known.items()):
             if is_a(one, torch.nn.Module):

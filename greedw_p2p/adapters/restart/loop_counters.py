@@ -11,6 +11,7 @@ from itertools import compress, islice, takewhile
 from types import FrameType, GeneratorType
 from typing import Any, Final
 
+from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.adapters.script_code.origins import call_stack
 from greedw_p2p.errors import CheckpointError
 
@@ -31,7 +32,7 @@ class LoopCounters:
 
     def state(self) -> list[int | None]:
         """Return the next index of each counter; None if Python does not show it."""
-        return [one.__reduce__()[1][1] if type(one) is enumerate else None for one in self._find()]
+        return list(map(_index_of, self._find()))
 
     def restore(self, indices: Sequence[int | None]) -> None:
         """Load the result of ``state``; raises CheckpointError."""
@@ -54,6 +55,10 @@ class LoopCounters:
         objects = gc.get_objects() if self._kinds else []
         found = list(compress(objects, map(self._kinds.__contains__, map(type, objects))))
         return [one for frame in self._generators() for one in found if _advances(one, frame, 2)]
+
+
+def _index_of(counter: Any) -> int | None:  # noqa: ANN401
+    return int(counter.__reduce__()[1][1]) if is_a(counter, enumerate) else None
 
 
 def _advances(counter: object, frame: FrameType, depth: int) -> bool:

@@ -3,14 +3,12 @@
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
+from greedw_p2p.adapters.session import ScriptSession
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.programs.host import print_warning
-
-if TYPE_CHECKING:
-    from greedw_p2p.adapters.session import ScriptSession
 
 _PREFIX: Final = "variables-"
 _PART: Final = "variables"
@@ -19,7 +17,7 @@ _PART: Final = "variables"
 class SharedVariables:
     """The files of one training call. Without a shared directory, there are none."""
 
-    def __init__(self, session: "ScriptSession") -> None:
+    def __init__(self, session: ScriptSession) -> None:
         # A running script of version 0.8 may import its framework's adapter after an upgrade.
         self._directory: Final[Path | None] = getattr(session, "shared_directory", None)
         self._resumed: Final = 0 if session.resume_point is None else session.resume_point.step
