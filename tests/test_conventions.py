@@ -63,6 +63,9 @@ KNOWN_EXECUTION = {
     ("long_values.py", "imports pickle"),
     ("long_values.py", "uses pickle.Pickler"),
     ("long_values.py", "uses pickle.Unpickler"),
+    ("pickled_values.py", "imports pickle"),
+    ("pickled_values.py", "uses pickle.Pickler"),
+    ("pickled_values.py", "uses pickle.Unpickler"),
     ("running.py", "calls compile"),
     ("running.py", "calls exec"),
     ("script_changes.py", "imports pickle"),
@@ -93,6 +96,7 @@ UNREGISTERED = {
         ("job_follower.py", "setattr"), ("metric_watch.py", "setattr"),
         ("parameter_gradients.py", "setattr"), ("saving.py", "setattr"),
         ("tensor_undo.py", "setattr"), ("tensors.py", "setattr"), ("trainer_values.py", "setattr"),
+        ("script_variables.py", "setattr"),
     },
     "short-lived objects, which the registry would keep alive": {
         ("import_hooks.py", "loader.exec_module"), ("spawning.py", "process.join"),
