@@ -12,6 +12,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.adapters.loaders.plain_values import is_generator
 from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.script_code.own_code import is_own_module
@@ -27,6 +28,8 @@ _REFUSED_CLASSES: Final = frozenset({"DataLoader", "Dataset", "Logger", "Trainer
 
 def try_pickle(value: object, known: Mapping[Hashable, object]) -> bytes | None:
     """Return a value's stored form; None if it has none. ``known`` has the set-up's objects."""
+    if is_generator(value):  # a copy would replace the one that script_generators.py restores
+        return None
     buffer = io.BytesIO()
     result = attempt(_Pickler(buffer, known).dump, value)
     return None if isinstance(result, Unknown) else buffer.getvalue()

@@ -18,6 +18,7 @@ from types import CellType, FrameType, FunctionType, MethodType, ModuleType, Sim
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.inputs.class_code import assigned_attributes
+from greedw_p2p.adapters.loaders.plain_values import is_generator
 from greedw_p2p.adapters.objects.contents import ARRAYS, is_a
 from greedw_p2p.adapters.recipes.recipe import named_tensors
 from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes
@@ -104,7 +105,8 @@ class ScriptVariables:
     def _all(self) -> Iterator[tuple[str, Any]]:
         for path, holder in self._holders.items():
             for name, value in _public(holder.read()):
-                if not (is_a(value, dict) and id(value) in self._covered):  # such as globals()
+                is_namespace = is_a(value, dict) and id(value) in self._covered
+                if not (is_namespace or is_generator(value)):  # see script_generators.py
                     yield f"{path}.{name}", value
 
     def _refresh(self, module: Module | None = None) -> dict[str, Any]:
@@ -148,9 +150,8 @@ def storage_of(value: Any) -> int:  # noqa: ANN401
     return value.untyped_storage().data_ptr() if is_dense else 0
 
 
-def _write_locals(frame: FrameType, values: Mapping[str, Any]) -> None:
-    """Assign local variables of a running function."""
-    frame.f_locals.update(values)
+def _write_local(frame: FrameType, name: str, value: object) -> None:
+    frame.f_locals[name] = value
     if sys.version_info < (3, 13):  # f_locals is a copy
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
 
@@ -203,7 +204,7 @@ def _holder_of(value: Any) -> _Holder | None:  # noqa: ANN401
     if is_a(value, FrameType):
         if value.f_locals is value.f_globals:
             return None
-        return _Holder(lambda: value.f_locals, lambda name, one: _write_locals(value, {name: one}))
+        return _Holder(lambda: value.f_locals, partial(_write_local, value))
     if is_a(value, CellType):
         return _Holder(partial(_content_of, value), partial(setattr, value))
     if is_a(value, type):
