@@ -33,6 +33,7 @@ from greedw_p2p.shipping.file_layout import FileLayout, decoded, is_within
 from greedw_p2p.shipping.hosted_scripts import copy_root
 from greedw_p2p.shipping.launch import LaunchSettings, original_projects
 from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
+from greedw_p2p.shipping.start_variables import HASH_SEED, hide_default_hash_seed
 
 _BUNDLE: Final = "packed"
 _OVERLAYS: Final = "overlays"
@@ -58,6 +59,8 @@ def isolate_script(directory: Path) -> None:
     projects = original_projects(directory)
     publish_patches()
     keep_own_gpu()
+    if HASH_SEED not in launch.variables:
+        hide_default_hash_seed()
     os.environ.update({name: os.fsdecode(value) for name, value in launch.variables.items()})
     try:
         _discard_earlier_outputs(directory, overlays)
