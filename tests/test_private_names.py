@@ -41,7 +41,7 @@ UNRELATED = {
         "_eval_dataloaders",
     },
     "names without which a harmless read only keeps a script's own padding": {
-        "_device", "_tensor", "_update_causal_mask",
+        "_tensor", "_update_causal_mask",
     },
     "greedw": {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",

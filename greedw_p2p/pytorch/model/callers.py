@@ -18,7 +18,7 @@ VALUE_READS: Final = frozenset({
 })  # fmt: skip
 """The functions that turn a tensor's values into Python objects. ``Tensor.float`` is a cast."""
 
-_TRACING: Final = ("greedw_p2p.pytorch.", "torch._tensor", "torch.overrides", "torch.utils._device")
+_TRACING: Final = ("greedw_p2p.pytorch.", "torch._tensor", "torch.overrides", "torch.utils.")
 _FRAMEWORKS: Final = ("peft.", "transformers.", "trl.")
 
 _REVIEWED_MODULES: Final = (
