@@ -4,6 +4,8 @@ The test replaces them by objects that fail on any use. Most such fields, like a
 never touched.
 """
 
+import copy
+import sys
 from collections.abc import Collection
 from typing import Any, NoReturn
 
@@ -13,7 +15,8 @@ from greedw_p2p.programs.batches import mapping_like
 from greedw_p2p.programs.model_backend import Observer
 from greedw_p2p.programs.observations import LossCall
 from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
+from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
+from greedw_p2p.programs.value_uses import Use, use_of
 
 
 class _Hidden:
@@ -26,7 +29,10 @@ class _Hidden:
         self.uses += 1
         raise TypeError("the value is hidden")
 
-    __bool__ = __eq__ = __hash__ = __repr__ = _fail
+    __bool__ = __eq__ = __hash__ = _fail
+
+    def __repr__(self) -> str:
+        return "" if use_of(sys._getframe(1)) is Use.REPORTED else self._fail()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def plain_fields(batch: Batch) -> set[FieldPath]:
@@ -54,13 +60,8 @@ def uses_fields(
     if not paths:
         return False
     hidden = _Hidden()
-    changed = _hiding(batch, (), paths, hidden)
-    if any(
-        path in paths and one is fields_of(batch)[path] for path, one in fields_of(changed).items()
-    ):
-        return True  # it is an attribute of an object
     try:
-        observer(changed, samples, LossCall(0, is_forward_only=True))
+        observer(_hiding(batch, (), paths, hidden), samples, LossCall(0, is_forward_only=True))
     except ProgramError:
         return True
     return hidden.uses > 0
@@ -75,4 +76,9 @@ def _hiding(value: Any, path: FieldPath, paths: Collection[FieldPath], hidden: _
     if is_list_or_tuple(value) and not is_plain_list(value):
         items = [_hiding(one, (*path, key), paths, hidden) for key, one in enumerate(value)]
         return getattr(type(value), "_make", type(value))(items)
-    return value
+    if not any(one[: len(path)] == path for one in paths):
+        return value
+    changed = copy.copy(value)
+    for name, one in list(attributes_of(changed).items()):
+        attributes_of(changed)[name] = _hiding(one, (*path, name), paths, hidden)
+    return changed

@@ -38,7 +38,7 @@ from greedw_p2p.description.program_settings import (
     Regrouping,
 )
 from greedw_p2p.program_errors import ProgramError, UnsupportedError
-from greedw_p2p.programs.batch_fields import fields_of, is_padded
+from greedw_p2p.programs.batch_fields import fields_of, is_padded, is_plain_list
 from greedw_p2p.programs.batches import SlicingError, rows_of
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.observations import (
@@ -85,7 +85,8 @@ def find_regrouping(
     batches = [*first, *sample_scan.later_batches(program, read, first)]
     try:
         if _are_equal(read, batches):
-            return RegroupingAnalysis(shapes=BatchShapes(Collation.EQUAL, first[0].row_shapes))
+            shapes = BatchShapes(Collation.EQUAL, first[0].row_shapes)
+            return None if _needs_rows(read, first[0]) else RegroupingAnalysis(shapes=shapes)
         return _Analysis(program, backend, read, splitting, batches).find(allowed)
     except ProgramError:  # a sample alone or unlike samples cannot be collated
         return RegroupingAnalysis() if len(first[0].positions) == 1 else None
@@ -105,7 +106,7 @@ def is_exact(
     if not (positions := _small_group(samples, 2)):
         return bool(samples)
     tests = _Tests(program, backend, read, findings.loss)
-    if not tests.passes([one for one in positions for _ in range(findings.part_samples)]):
+    if not tests.is_exact([one for one in positions for _ in range(findings.part_samples)]):
         return False
     return findings.regrouping is not Regrouping.ACROSS_BATCHES or not tests.structure.reads_values
 
@@ -123,8 +124,8 @@ class _Tests:
         self.structure: Final = LossStructure()
         self.sample_times_s: Final[list[float]] = []
 
-    def passes(self, positions: Sequence[int], *, is_joined: bool = False) -> bool:
-        """Return whether a group passes. Samples that are only joined get no padding from it."""
+    def is_exact(self, positions: Sequence[int], *, is_joined: bool = False) -> bool:
+        """Return whether a group equals its halves. Samples that are only joined get no padding."""
         structure = self.structure
         with self._backend.observing() as observer:
 
@@ -186,11 +187,14 @@ class _Analysis:
         singles = [fields_of(self._read([position])) for position in extremes]
         if not is_padded(fields_of(self._read(extremes)), singles):
             # The loss itself may pad them.
-            is_safe = self._batch == 1 or self._tests.passes(
+            is_safe = self._batch == 1 or self._tests.is_exact(
                 self._repeated(extremes), is_joined=True
             )
             return RegroupingAnalysis() if is_safe else None
         collation = Collation.ROWS if self._are_rows(extremes) else Collation.OTHER
+        is_computed = collation is Collation.OTHER and self._batch > 1 and not self._sorts(extremes)
+        if is_computed and _has_rows(self._read, extremes):
+            return None  # a field may depend on the whole batch, but its rows are right
         untested = BatchShapes(collation, mode(one.kind for one in self._samples))
         if not self._may_pay():
             allowed = Regrouping.NONE
@@ -214,7 +218,7 @@ class _Analysis:
         small = _small_group(
             self._samples, self._batch + 1 if is_mixed else min(self._batch, _ROWS)
         )
-        if not small or not self._tests.passes(small):
+        if not small or not self._tests.is_exact(small):
             return None
         reading_s = median(one.reading_s for one in self._samples)
         if reading_s > _READING_FRACTION_MAX * min(self._tests.sample_times_s):
@@ -243,7 +247,7 @@ class _Analysis:
                 break
             chain = chains[max(missing, key=lambda at: _width(widest[at]))]
             pairs = pairwise(one.position for one in chain)
-            if not all(self._tests.passes(self._repeated(pair)) for pair in pairs):
+            if not all(self._tests.is_exact(self._repeated(pair)) for pair in pairs):
                 return None
             lengths = zip(*(one.lengths for one in chain), strict=True)
             spans = ((min(some), max(some)) for some in lengths)
@@ -256,11 +260,14 @@ class _Analysis:
 
     def _are_rows(self, extremes: Sequence[int]) -> bool:
         groups = extremes, extremes[::-1], self._batches[0].positions
-        try:
-            rows_of(self._read(extremes), len(extremes), range(1))
-        except SlicingError:
-            return False
-        return all(sample_scan.are_rows(self._read, group) for group in groups)
+        return _has_rows(self._read, extremes) and all(
+            sample_scan.are_rows(self._read, group) for group in groups
+        )
+
+    def _sorts(self, extremes: Sequence[int]) -> bool:
+        """Return whether collating only sorts and pads the samples."""
+        orders = extremes, extremes[::-1]
+        return sum(sample_scan.are_rows(self._read, order) for order in orders) == 1
 
     def _may_pay(self) -> bool:
         """Return whether samples take the room of their batch's largest, and many are smaller."""
@@ -279,7 +286,7 @@ class _Analysis:
 
 
 def _are_equal(read: ReadBatch, batches: Sequence[ScannedBatch]) -> bool:
-    """Return whether no batch shows padding. Each one may still have a sample of the full size."""
+    """Return whether no batch shows padding. Equal batches may still contain padded samples."""
     if len({(one.size, one.row_shapes) for one in batches}) > 1:
         return False
     some = batches[: -(-_REREAD_SAMPLES // len(batches[0].positions))]
@@ -287,15 +294,40 @@ def _are_equal(read: ReadBatch, batches: Sequence[ScannedBatch]) -> bool:
     return shapes == {batches[0].row_shapes}
 
 
+def _has_rows(read: ReadBatch, positions: Sequence[int]) -> bool:
+    """Return whether a batch can be cut into rows."""
+    try:
+        rows_of(read(positions), len(positions), range(1))
+    except SlicingError:
+        return False
+    return True
+
+
+def _needs_rows(read: ReadBatch, batch: ScannedBatch) -> bool:
+    """Return whether collating computes a value from a whole batch, which its rows would keep."""
+    positions = batch.positions[:_ROWS]
+    if len(positions) == 1 or not _has_rows(read, positions):
+        return False
+    fields = [one for one in fields_of(read(positions)).values() if one is not None]
+    has_single_value = any(not (is_plain_list(one) or getattr(one, "ndim", 0)) for one in fields)
+    return has_single_value or not sample_scan.are_rows(read, positions)
+
+
 def _width(span: tuple[int, int]) -> int:
     return span[1] - span[0]
 
 
 def _extremes(samples: Sequence[ScannedSample], at: int) -> list[ScannedSample]:
-    """Return the shortest, the middle and the longest sample in one dimension, if they differ."""
+    """Return the shortest, the middle and the longest sample in one dimension, if they differ.
+
+    A stride may affect only odd or only even lengths, so the first ones include both.
+    """
     order = sorted(samples, key=lambda one: (one.lengths[at], one.size))
-    chain = order[0], order[len(order) // 2], order[-1]
-    return list({one.lengths[at]: one for one in chain}.values())
+    shortest, middle, longest = order[0], order[len(order) // 2], order[-1]
+    others = [one for one in order if (one.lengths[at] - shortest.lengths[at]) % 2]
+    is_covered = (middle.lengths[at] - shortest.lengths[at]) % 2 and middle is not longest
+    chain = {one.lengths[at]: one for one in (shortest, middle, longest, *others[: not is_covered])}
+    return [chain[length] for length in sorted(chain)]
 
 
 def _small_group(samples: Sequence[ScannedSample], rows: int) -> list[int]:

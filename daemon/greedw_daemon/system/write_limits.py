@@ -15,13 +15,14 @@ _GET_VERSION: Final = 1
 _PATH_BENEATH: Final = 1
 _PR_SET_NO_NEW_PRIVS: Final = 38
 
-_CHANGES: Final = 0b11_1111_1111_0010
-"""Writing to a file; removing, creating, linking and moving an entry of any type."""
+_CHANGES: Final = 0b1_1111_1111_0010
+"""Writing to a file; removing and creating an entry of any type."""
 
 _WRITE_FILE: Final = 1 << 1
+_MOVE: Final = 1 << 13
+"""Version 1, in Linux 5.13 to 5.18, lacks this right, and denies all moves between directories."""
+
 _TRUNCATE: Final = 1 << 14
-_VERSION_MIN: Final = 2
-"""Version 1 forbids every move between directories. Version 2 is in Linux 5.19."""
 
 
 def limit_writes(paths: Iterable[str]) -> bool:
@@ -38,10 +39,11 @@ def limit_writes(paths: Iterable[str]) -> bool:
         values = (ctypes.c_long(one) if isinstance(one, int) else one for one in arguments)
         return int(libc.syscall(ctypes.c_long(number), *values))
 
-    if (version := call(_CREATE_RULESET, 0, 0, _GET_VERSION)) < _VERSION_MIN:
+    if (version := call(_CREATE_RULESET, 0, 0, _GET_VERSION)) < 1:
         return False
-    truncate = _TRUNCATE if version > _VERSION_MIN else 0
-    rights = bytes(ctypes.c_uint64(_CHANGES | truncate))
+    move = _MOVE if version >= 2 else 0
+    truncate = _TRUNCATE if version >= 3 else 0
+    rights = bytes(ctypes.c_uint64(_CHANGES | move | truncate))
     file_rights = bytes(ctypes.c_uint64(_WRITE_FILE | truncate))
     if (ruleset := call(_CREATE_RULESET, rights, len(rights), 0)) < 0:
         return False

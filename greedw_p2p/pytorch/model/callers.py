@@ -9,7 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.pytorch.model.value_uses import Use, use_of
+from greedw_p2p.programs.value_uses import Use, use_of
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
 VALUE_READS: Final = frozenset({
@@ -51,10 +51,11 @@ class Code(Enum):
 
 
 class Caller(NamedTuple):
-    """A caller, and its instruction."""
+    """A caller, its instruction, and its use of the value."""
 
     code: Code
     site: Hashable
+    use: Use
 
 
 class Callers:
@@ -73,7 +74,8 @@ class Callers:
             return None
         frame = outer[0]
         code = Code.FRAMEWORK if _module_of(frame).startswith(_FRAMEWORKS) else Code.LIBRARY
-        return Caller(Code.PROGRAM if self._is_own(frame) else code, (frame.f_code, frame.f_lasti))
+        code = Code.PROGRAM if self._is_own(frame) else code
+        return Caller(code, (frame.f_code, frame.f_lasti), use_of(frame))
 
     def is_program(self) -> bool:
         """Return whether the program's own code has made the call itself."""
@@ -83,7 +85,7 @@ class Callers:
         for frame in frames:
             use = use_of(frame)
             # A library's function, such as a tokenizer's decode, returns what it reads.
-            if use is Use.REPORTED or (use is Use.OTHER and self._is_own(frame)):
+            if use is Use.REPORTED or (use > Use.RETURNED and self._is_own(frame)):
                 return use is Use.REPORTED
             if _module_of(frame).startswith("greedw_p2p."):
                 break

@@ -18,10 +18,11 @@ from greedw_p2p.programs.batches import BatchSlice, leaves_of_batch
 from greedw_p2p.programs.observations import TracedBatch
 from greedw_p2p.programs.program import IGNORED_LABEL, Batch, Program
 from greedw_p2p.programs.type_guards import is_pair
+from greedw_p2p.programs.value_uses import Use
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, Code, name_of, tensors_in
 from greedw_p2p.pytorch.model.padding_trace import PaddingTrace
-from greedw_p2p.pytorch.tensors import Tensor, intercepting, torch
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, intercepting, torch
 
 _STATISTICS: Final = frozenset({"bincount", "count_nonzero", "mean", "nansum", "std", "sum", "var"})
 _CONDITIONS: Final = frozenset({
@@ -37,6 +38,9 @@ _SCATTERS: Final = ("index_add", "index_copy", "index_put", "masked_scatter", "s
 _LABEL_EDITS: Final = frozenset({"masked_fill", "setitem", "where"})
 _SUMS: Final = frozenset({"add", "iadd", "isub", "radd", "rsub", "stack", "sub"})
 _COMPARISONS: Final = frozenset({"eq", "ge", "gt", "le", "lt", "ne"})
+_LIMITS: Final = _COMPARISONS | {
+    "clamp", "clamp_max", "clamp_min", "clip", "maximum", "minimum", "relu",
+}  # fmt: skip
 _POOLING_READS: Final = frozenset({"__contains__", "allclose", "equal"})
 _SIZE_READS: Final = frozenset({"len", "nelement", "numel", "shape", "size"})
 
@@ -97,8 +101,15 @@ class _Trace:
         """The counts that the program's own code has read as Python values."""
 
         self._read_rows: set[_Rows] = set()
-        for leaf in filter(torch.is_tensor, leaves_of_batch(traced.batch)):
+        batch = traced.batch.batch if isinstance(traced.batch, BatchSlice) else traced.batch
+        leaves = [one for one in leaves_of_batch(batch) if one is not None]
+        self._has_plain_values: Final = not all(map(torch.is_tensor, leaves))
+        for leaf in filter(torch.is_tensor, leaves):
             self._origins[leaf] = _Origin()
+
+    def has_followed(self, loss: Tensor) -> bool:
+        """Return whether the batch's values have reached a loss. TorchScript hides its calls."""
+        return loss in self._origins
 
     def note_rows(self, loss: Tensor) -> None:
         """Add the rows on which a loss depends to the structure."""
@@ -126,6 +137,8 @@ class _Trace:
         """Call a PyTorch function, and record the origin of its results."""
         result = function(*args, **kwargs)
         inputs = tensors_in((args, kwargs))
+        if self._has_plain_values:
+            self._adopt(inputs)
         origins: list[_Origin] = [self._origins[one] for one in inputs if one in self._origins]
         if not origins:
             return result
@@ -142,6 +155,8 @@ class _Trace:
             frozenset[_Rows]().union(*(one.rows for one in origins)),
             any(one.uses_weights for one in origins) or any(map(_is_weight, inputs)),
         )
+        if name in _SUMS - {"stack"} and not origin.uses_weights and _has_several_rows(origin):
+            origin = replace(origin, counts=origin.counts | {_Count(math.nan)})
         if is_read:
             self._note_read(name, inputs[0], origin)
         elif name in _SIZE_READS and origin.selected is not None:
@@ -156,8 +171,16 @@ class _Trace:
                 own = (
                     replace(origin, rows=frozenset({selections[number]})) if selections else origin
                 )
-                self._origins[output] = self._origin_of(name, inputs, kwargs, output, own)
+                self._origins[output] = self._origin_of(name, args, kwargs, output, own)
         return result
+
+    def _adopt(self, inputs: list[Tensor]) -> None:
+        """Follow the tensors that the loss may have made from the batch's texts or arrays."""
+        for one in inputs:
+            if one not in self._origins and not _is_weight(one) and self._has_rows(one):
+                # The loss pads such tokens itself, so no batch shows their ignored labels.
+                has_tokens = one.ndim > 1 and not one.is_floating_point()
+                self._origins[one] = _Origin(is_edited=has_tokens)
 
     def _selections(
         self, name: str, args: tuple[Any, ...], outputs: int, origin: _Origin
@@ -203,7 +226,11 @@ class _Trace:
         if name == "__bool__" or not origin.uses_model:
             pooled = {_Count(math.nan)} if name in _POOLING_READS else set[_Count]()
             self._note_counts(origin.counts | origin.conditions | pooled)
-        if origin.uses_weights or (caller := self._callers.reader()) is None:
+        if (caller := self._callers.reader()) is None:
+            return
+        if origin.uses_weights:
+            if caller.code is Code.PROGRAM and caller.use is Use.COMPARED and not tensor.ndim:
+                self._read.add(_Count(math.nan))
             return
         is_count = bool(origin.counts) and not (origin.conditions or origin.rows)
         if is_count and name != "__bool__" and caller.code is Code.PROGRAM:
@@ -231,15 +258,18 @@ class _Trace:
     def _origin_of(
         self,
         name: str,
-        inputs: list[Tensor],
+        args: tuple[Any, ...],
         kwargs: dict[str, Any],
         output: Tensor,
         origin: _Origin,
     ) -> _Origin:
+        inputs = tensors_in((args, kwargs))
         first, selected = self._origins.get(inputs[0], _Origin()), origin.selected
         masks = [one for one in inputs[1:] if one.dtype == torch.bool and one in self._origins]
         if name == "getitem" and masks:
             return replace(origin, selected=int(masks[0].sum()))
+        if name == "getitem" and self._is_filter(args[1]) and self._has_rows(inputs[0]):
+            return replace(origin, selected=len(output))
         if name in _SELECTIONS or (
             name == "where" and output.ndim == 1 and _is_index(inputs, output)
         ):
@@ -250,24 +280,40 @@ class _Trace:
         count = None
         if name.endswith(_LOSSES) and kwargs.get("reduction", "mean") in {"mean", "batchmean"}:
             count = self._divisor(name, inputs, kwargs, first)
-        elif (
-            name in _COMPARISONS and origin.conditions and not (output.ndim or origin.uses_weights)
-        ):
-            count = _Count(math.nan, is_threshold=True) if self._callers.reader() else None
+        elif not output.ndim and self._is_threshold(name, origin):
+            count = _Count(math.nan, is_threshold=True)
         elif name == "nanmean":
             count = _Count(float((~inputs[0].isnan()).sum()))
         elif name in _MEANS and first.selected is not None and is_reduced:
             count = _Count(first.selected)
-        elif name in _STATISTICS | _CONDITIONS and self._pools(inputs, output):
+        elif name in _STATISTICS | _CONDITIONS and self._pools(args, kwargs, output):
             count = _Count(float(output) if output.numel() == 1 else math.nan)
             if name in _CONDITIONS:
                 return self._with_condition(origin, inputs[0], count)
         return origin if count is None else replace(origin, counts=origin.counts | {count})
 
-    def _pools(self, inputs: list[Tensor], output: Tensor) -> bool:
+    def _is_filter(self, index: object) -> bool:
+        """Return whether an index is a list that Python may have made from the batch's values."""
+        return isinstance(index, list) and (self._has_plain_values or bool(self._read_rows))
+
+    def _is_threshold(self, name: str, origin: _Origin) -> bool:
+        """Return whether a call limits a number of the whole batch, such as its loss."""
+        is_of_data = name in _COMPARISONS and bool(origin.conditions) and not origin.uses_weights
+        if not (is_of_data or (name in _LIMITS and origin.uses_model)):
+            return False
+        caller = self._callers.reader()
+        # The frameworks limit a model's values only against overflows.
+        return caller is not None and (is_of_data or caller.code is not Code.FRAMEWORK)
+
+    def _pools(self, args: tuple[Any, ...], kwargs: dict[str, Any], output: Tensor) -> bool:
         """Return whether a reduction of labels or of a mask has combined the samples."""
+        source = tensors_in((args, kwargs))[0]
+        if output.requires_grad or source.numel() <= output.numel():
+            return False
+        dimensions = flatten_arguments((args[1:2], kwargs.get("dim"), kwargs.get("axis")))
+        has_first = any(type(one) is int and not one % source.ndim for one in dimensions)
         is_per_sample = output.ndim and not output.numel() % self._samples
-        return not is_per_sample and not output.requires_grad and inputs[0].numel() > output.numel()
+        return not is_per_sample or (has_first and self._has_rows(source))
 
     def _divisor(
         self, name: str, inputs: list[Tensor], kwargs: dict[str, Any], first: _Origin
@@ -285,6 +331,10 @@ class _Trace:
 
 def _is_weight(tensor: Tensor) -> bool:
     return tensor.requires_grad or isinstance(tensor, torch.nn.Parameter)
+
+
+def _has_several_rows(origin: _Origin) -> bool:
+    return len({one.rows for one in origin.rows if not one.is_pooled}) > 1
 
 
 def _has_varied(tensor: Tensor) -> bool:
@@ -322,6 +372,9 @@ def traced_loss(program: Program, compute: Callable[[Batch], Any], traced: Trace
     trace.note_rows(loss)
     if field is None:
         weight = float(found[1]) if is_pair(found) else math.nan
+        structure.has_other_count |= loss.requires_grad and not (
+            is_pair(found) or trace.has_followed(loss)
+        )
         masked = [one for one in counts if one.is_masked]
         structure.has_other_count |= any(not _is_count(one, weight) for one in masked)
         return found

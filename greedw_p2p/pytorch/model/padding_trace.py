@@ -20,7 +20,7 @@ from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, name_of, tens
 from greedw_p2p.pytorch.model.fixed_draws import RANDOM_FUNCTIONS
 from greedw_p2p.pytorch.tensors import flatten_arguments, torch
 
-_SIZE_READS: Final = frozenset({"nelement", "numel", "shape", "size"})
+_SHAPE_READS: Final = frozenset({"nelement", "numel", "shape", "size"})
 _ARITHMETIC: Final = ("add", "sub", "mul", "floordiv", "radd", "rsub", "rmul", "rfloordiv", "neg")
 _BRANCHES: Final = ("eq", "ne", "lt", "le", "gt", "ge", "mod", "and", "hash")
 
@@ -48,7 +48,7 @@ class PaddingTrace:
         """Call a PyTorch function, and note its use of lengths."""
         result, name = function(*args, **kwargs), name_of(function)
         inputs = tensors_in((args, kwargs))
-        if name in _SIZE_READS:
+        if name in _SHAPE_READS:
             return self._traced_size(result) if self._callers.is_program() else result
         if name == "__len__" and inputs[0].ndim == 1 and self._is_length(result):
             if self._callers.is_program():

@@ -120,7 +120,7 @@ def refuse_visible_project(directory: Path) -> None:
             f"this machine has no Landlock, so a repetition of the script's set-up could change "
             f"the files in {visible}",
             hint=(
-                "use Linux 5.19 or newer, with Landlock enabled and allowed in containers; or "
+                "use Linux 5.13 or newer, with Landlock enabled and allowed in containers; or "
                 "accept that with: greedw run --ignore-checks"
             ),
         )

@@ -15,11 +15,14 @@ from types import FrameType
 from typing import Final, TypeAlias
 
 _OUTPUT_FUNCTIONS: Final = frozenset({
-    "add_scalar", "add_scalars", "add_text", "debug", "dump", "error", "info", "log", "log_dict",
-    "log_metric", "log_metrics", "print", "send", "sendall", "sendto", "set_description",
-    "set_postfix", "sleep", "warn", "warning", "warning_once", "write", "writerow",
+    "add_figure", "add_histogram", "add_image", "add_images", "add_scalar", "add_scalars",
+    "add_text", "debug", "dump", "error", "exit", "info", "log", "log_dict", "log_image",
+    "log_metric", "log_metrics", "print", "save_image", "send", "sendall", "sendto",
+    "set_description", "set_postfix", "sleep", "warn", "warning", "warning_once", "write",
+    "writerow",
 })  # fmt: skip
-"""They count only if their result is dropped, which rules out ``math.log``."""
+_MATHEMATICS: Final = frozenset({"math", "np", "numpy", "torch"})
+"""The owners of a ``log`` that is a logarithm."""
 
 _METRIC_STORES: Final = ("._metrics[", "._total_train_tokens")
 """The attributes in which TRL's trainers and their subclasses collect the values to log."""
@@ -35,6 +38,8 @@ class Use(IntEnum):
 
     RETURNED = 1
     OTHER = 2
+    COMPARED = 3
+    """The result of a comparison with it reaches more than logs and errors."""
 
 
 def use_of(frame: FrameType) -> Use:
@@ -88,7 +93,8 @@ class _Source:
             return Use.OTHER
         if isinstance(parent, ast.Lambda):
             return Use.REPORTED if _is_output(node) else Use.RETURNED
-        return self.use_of(parent, followed)
+        use = self.use_of(parent, followed)
+        return Use.COMPARED if isinstance(parent, ast.Compare) and use > Use.REPORTED else use
 
     def _effect_of(self, statement: ast.stmt, followed: frozenset[str]) -> Use:
         uses: Iterable[Use] = [Use.OTHER]
@@ -157,7 +163,9 @@ def _is_output(node: ast.AST) -> bool:
     if any(isinstance(one, ast.NamedExpr) for one in ast.walk(node)):
         return False
     owner, _, name = ast.unparse(node.func).rpartition(".")
-    return name in _OUTPUT_FUNCTIONS or (name == "append" and _is_metric_store(owner))
+    if name == "append":
+        return _is_metric_store(owner)
+    return name in _OUTPUT_FUNCTIONS and owner not in _MATHEMATICS
 
 
 def _is_metric_store(source: str) -> bool:
