@@ -48,6 +48,12 @@ def depends_on_batch(loss, *, is_kept):
         lambda x, y, mask: functional.cross_entropy(x, y.masked_fill(~mask, -100)),
         lambda x, y, _: functional.cross_entropy(x, y, ignore_index=255),
         lambda x, y, _: (x[:, 0] * y).mean() / y.float().std(),
+        lambda x, _, mask: (x.sum() / mask[:, None].expand(4, 8).sum(0).clamp(min=1)).mean(),
+        lambda x, _, mask: (x[:, 0] * mask).sum() / (1 + sum(mask.float())),
+        lambda x, y, _: functional.cross_entropy(x, y).clamp(max=99),
+        lambda x, *_: x.mean() * (0 if x.mean() > 99 else 1),
+        lambda x, *_: x.mean() * (0 if x.mean().item() > 99 else 1),
+        lambda x, _, mask: x[[at for at, one in enumerate(mask.tolist()) if one]].mean(),
     ],
 )
 def test_count_over_the_batch_is_found(loss, is_kept):
@@ -180,6 +186,7 @@ def test_logged_count_that_the_loss_uses_too_is_found():
         lambda ids: len(ids[1]) // 32 + 1,
         lambda ids: torch.where(torch.arange(ids.shape[1]).max() > 32, 2, 1),
         lambda ids: torch.arange(ids.shape[1])[-1].item() // 32 + 1,
+        lambda ids: functional.max_pool1d(ids[:, None].float(), 2).amax((1, 2)),
         lambda ids: torch.zeros(3).uniform_(0, 1 / ids.shape[1]),
     ],
 )

@@ -4,6 +4,7 @@ import io
 import mmap
 import os
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -20,6 +21,26 @@ def open_files() -> list[tuple[str, int]]:
     """Return the path and the access mode of each descriptor of a regular file."""
     found: Any = psutil.Process().open_files()
     return [(one.path, one.flags & os.O_ACCMODE) for one in found if one.fd >= _STANDARD_STREAMS]
+
+
+class LockKeeper:
+    """Reads files through the descriptors that this process has open for updates.
+
+    Closing any other descriptor of a file would release the process's POSIX locks on it, such as
+    those of SQLite.
+    """
+
+    def __init__(self) -> None:
+        found: Any = psutil.Process().open_files()
+        updated = (one for one in found if one.flags & os.O_ACCMODE == os.O_RDWR)
+        self.descriptors: Final[dict[str, int]] = {one.path: one.fd for one in updated}
+        """By the real path of their file."""
+
+    def read(self, path: str) -> bytes:
+        """Return the content of a small file; raises OSError."""
+        if (descriptor := self.descriptors.get(os.path.realpath(path))) is None:
+            return Path(path).read_bytes()
+        return os.pread(descriptor, os.fstat(descriptor).st_size, 0)
 
 
 def files_of_handles(values: Iterable[object]) -> Iterator[str]:

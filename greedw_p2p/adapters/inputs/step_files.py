@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from pathlib import Path, PurePath
+from pathlib import PurePath
 from typing import Final, NamedTuple
 
 import xxhash
@@ -32,7 +32,7 @@ from greedw_p2p.adapters.inputs.file_uses import (
     FileUse,
     reporting_file_uses,
 )
-from greedw_p2p.adapters.inputs.open_files import files_of_handles, open_files
+from greedw_p2p.adapters.inputs.open_files import LockKeeper, files_of_handles, open_files
 from greedw_p2p.adapters.inputs.sample_directories import SampleDirectories
 from greedw_p2p.adapters.objects.contents import is_a
 from greedw_p2p.limits import MIB
@@ -244,27 +244,28 @@ class StepFiles:
         free_bytes = _COPIED_BYTES_MAX - sum(len(one or b"") for one in self._copies.values())
         used = {path for path, use in uses if use is not FileUse.LIST} & self._files.keys()
         self._opened.update(path for path, use in uses if use is not FileUse.TEST)
+        keeper = LockKeeper()
         for path in sorted(used):
             if (version := self._files[path].version) is None:
                 self._copies[path] = None
             elif version.size <= free_bytes and os.path.isfile(path):
                 with suppress(OSError):
-                    self._copies[path] = Path(path).read_bytes()
+                    self._copies[path] = keeper.read(path)
                     free_bytes -= version.size
 
     def _watch_memory_maps(self) -> None:
         """A write through a memory map changes a file's times only if its page has been clean."""
-        writable = {path for path, mode in open_files() if mode == os.O_RDWR}
+        writable = LockKeeper().descriptors
         free_bytes = _HASHED_BYTES_MAX
-        for path in sorted(writable & self._real_paths.keys()):
+        for path in sorted(writable.keys() & self._real_paths.keys()):
             if (file := self._real_paths[path]).version is None:
                 continue
             if file.version.size <= free_bytes:
                 free_bytes -= file.version.size
                 file.digest = _digest_of(path) if file.digest is None else file.digest
             else:
-                with suppress(OSError), open(path, "rb") as opened:
-                    os.fsync(opened)
+                with suppress(OSError):
+                    os.fsync(writable[path])
 
 
 @contextmanager
@@ -330,6 +331,6 @@ def _version_of(path: str) -> _Version | None:
 
 def _digest_of(path: str) -> int:
     try:
-        return xxhash.xxh3_64_intdigest(Path(path).read_bytes())
+        return xxhash.xxh3_64_intdigest(LockKeeper().read(path))
     except OSError:
         return 0

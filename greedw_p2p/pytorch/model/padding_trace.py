@@ -6,6 +6,7 @@ the trace looks for the branch itself:
 - The program's own code gets each size as a ``_Length``, which notes its comparisons. A comparison
   is a branch on the padding if its size differs between two traced passes.
 - Any code may read positions, or reduce them to one number, as LongRoPE takes the largest.
+- A convolution or a pooling layer combines the last values with the padding.
 - The bounds of a random draw may depend on the length, as those of NEFTune do.
 """
 
@@ -16,9 +17,9 @@ from typing import Any, Final, Self
 from torch.utils.weak import WeakIdKeyDictionary
 
 from greedw_p2p.programs.observations import LossStructure
-from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, name_of, tensors_in
+from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, Code, name_of, tensors_in
 from greedw_p2p.pytorch.model.fixed_draws import RANDOM_FUNCTIONS
-from greedw_p2p.pytorch.tensors import flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
 _SHAPE_READS: Final = frozenset({"nelement", "numel", "shape", "size"})
 _ARITHMETIC: Final = ("add", "sub", "mul", "floordiv", "radd", "rsub", "rmul", "rfloordiv", "neg")
@@ -55,6 +56,8 @@ class PaddingTrace:
                 self._note(result)  # len() would drop the type
         elif name == "tensor" and args and isinstance(args[0], self._length):
             self._note(args[0].origin)
+        elif (name.startswith("conv") or "pool" in name) and inputs:
+            self._note_window(inputs[0])
         elif name in RANDOM_FUNCTIONS:
             self._note_bounds(args, kwargs)
         known = [one in self._positions for one in inputs if one.ndim]
@@ -78,6 +81,11 @@ class PaddingTrace:
     def _note(self, size: Hashable) -> None:
         if self._sizes is not None and (caller := self._callers.reader()) is not None:
             self._sizes.setdefault(caller.site, set()).add(size)
+
+    def _note_window(self, values: Tensor) -> None:
+        """The frameworks' models mask their windows, which the comparisons confirm."""
+        if (caller := self._callers.reader()) is not None and caller.code is not Code.FRAMEWORK:
+            self._note(tuple(values.shape[2:]))
 
     def _note_bounds(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         values = flatten_arguments((args, kwargs))
