@@ -27,7 +27,7 @@ from tests.programs.rounds import Rounds, examine_program
 from tests.scripts.forked_jobs import in_fork
 from tests.support.scripts.submission import submit
 
-SCRIPT = Path(__file__).with_name("samples") / "drawn_loss.py"
+SCRIPT = Path(__file__).with_name("label_samples") / "drawn_loss.py"
 DRAWN = runpy.run_path(str(SCRIPT))
 KINDS = 4 * len(DRAWN["HARMLESS"]) + sum(map(len, DRAWN["TRAPS"].values()))
 

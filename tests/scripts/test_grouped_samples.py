@@ -21,7 +21,7 @@ from tests.programs.rounds import Rounds, examine_program
 from tests.scripts.forked_jobs import in_fork
 from tests.support.scripts.submission import submit
 
-SCRIPT = Path(__file__).with_name("samples") / "grouped.py"
+SCRIPT = Path(__file__).with_name("label_samples") / "grouped.py"
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 

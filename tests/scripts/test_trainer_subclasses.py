@@ -1,5 +1,6 @@
 """The trainers of TRL and sentence-transformers under ``greedw run``, compared with python."""
 
+import re
 from importlib.util import find_spec
 
 import pytest
@@ -21,14 +22,14 @@ def _fork(fork_transformers):
     """Use the framework's fork server."""
 
 
-def compare(greedw, pair, options, *arguments):
+def compare(greedw, pair, options, *arguments, lacks=None):
     reference = Reference.start("trainer_subclasses.py", "alone", *arguments)
     words = *options, "trainer_subclasses.py", "out", *arguments
     done = greedw("run", "--state-dir", pair.first.state_dir, *words, limit_s=WAIT_S)
 
     assert_stays_on_cluster(done)
-    assert "cannot return" not in done.err
-    assert_same_output(done.out, reference.output())
+    assert re.findall(r"cannot return (.*?):", done.err) == ([lacks] if lacks else [])
+    assert_same_output(done.out, re.sub(rf" {lacks} \S+", "", reference.output()))
     assert_same_values("out", "alone")
     return done
 
@@ -52,7 +53,8 @@ def test_sentence_transformer_with_negatives_from_its_batch_trains_as_with_pytho
 
 @pytest.mark.skipif(not find_spec("trl"), reason="pip install trl")
 def test_packing_of_sft_trainer_needs_no_other_command(greedw, pair):
-    done = compare(greedw, pair, ["--together"], "--trl", "--packing")
+    # With packing, TRL's count includes the padding, which differs in a part of a batch.
+    done = compare(greedw, pair, ["--together"], "--trl", "--packing", lacks="num_tokens")
 
     assert "Machines: a and b. Mode: all-reduce" in done.err
     assert "greedw run" not in done.err

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
@@ -149,6 +150,8 @@ def _try(
     recipe.seed(number)
     # The samples are far apart, because a data set may be sorted by class or by length.
     samples = [data[(number + index * len(data) // count) % len(data)] for index in range(count)]
+    # With the smallest samples, the first part shows a value that depends on the padding.
+    samples.sort(key=partial(_size_alone, recipe))
 
     def batch_of(rows: range) -> Batch:
         return recipe.prepare(recipe.collate(copy_batch([samples[row] for row in rows])), position)
@@ -191,6 +194,11 @@ def _try(
             parts = []
     parts = parts or call_parts(field)
     return ValueTrial(whole, parts if len(parts) == 2 and recording.is_usable else ())
+
+
+def _size_alone(recipe: Recipe, sample: object) -> int:
+    batch = attempt(recipe.collate, copy_batch([sample]))
+    return 0 if isinstance(batch, Unknown) else size_of(batch)
 
 
 def _call(
