@@ -3,7 +3,7 @@
 Many losses depend on the grouping of their samples, but only through a rare kind of sample.
 """
 
-# ruff: noqa: S311
+# ruff: noqa: S311, T201
 
 import random
 import sys
