@@ -221,7 +221,9 @@ def test_metrics_end_each_batch_and_epoch_with_the_values_of_python(check_same, 
     assert not check_same(Hooks)
 
 
-def test_value_that_is_no_mean_is_absent_with_one_warning(fit, capsys, metrics):
+def test_value_that_is_no_mean_is_absent_with_one_warning(fit, capsys, metrics, monkeypatch):
+    monkeypatch.setitem(globals(), "ACCUMULATE", 1)
+
     class Hooks:
         def build(self):
             self.auroc, self.mean = metrics.AUROC("multiclass", num_classes=3), metrics.MeanMetric()
@@ -239,6 +241,18 @@ def test_value_that_is_no_mean_is_absent_with_one_warning(fit, capsys, metrics):
     assert ({name.split()[0] for name in seen}, obstacle) == ({"loss"}, "")
     warnings = capsys.readouterr().err
     assert [warnings.count(f"value {name}") for name in ("root", "auroc", "scaled")] == [1, 1, 1]
+
+
+def test_value_that_is_no_mean_keeps_accumulated_batches_whole(check_same):
+    class Hooks:
+        def training_step(self, batch, index):
+            loss = self(batch)[1]
+            self.log("root", loss.sqrt())
+            return loss
+
+    assert (
+        check_same(Hooks) == "the script records the logged value root, which needs a whole batch"
+    )
 
 
 @pytest.mark.parametrize("steps", [{0, 1, 2}, {0, 1, 2, 3}, {0, 1, 2, 5}, {0, 3, 4, 5}], ids=str)
@@ -267,7 +281,8 @@ def test_value_of_the_scripts_own_steps_is_that_of_python_or_absent(fit, metrics
 
     for first, expected, found in zip((0, 3), epochs[:2], epochs[2:], strict=True):
         is_own = steps >= set(range(first, first + 3))
-        assert found == pytest.approx(expected if is_own else {"loss": expected["loss"]})
+        names = expected if is_own else ("loss", "root")
+        assert found == pytest.approx({name: expected[name] for name in names})
 
 
 @pytest.mark.parametrize("steps", [(), (0, 1, 2)], ids=str)
