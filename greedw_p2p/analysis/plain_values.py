@@ -38,7 +38,7 @@ class _Hidden:
 def plain_fields(batch: Batch) -> set[FieldPath]:
     """Return the fields that are not PyTorch's tensors."""
     fields = fields_of(batch).items()
-    return {path for path, one in fields if one is not None and not hasattr(type(one), "numel")}
+    return {path for path, one in fields if _is_plain(one)}
 
 
 def varied_fields(batch: Batch, samples: int) -> dict[FieldPath, bool]:
@@ -65,6 +65,10 @@ def uses_fields(
     except ProgramError:
         return True
     return hidden.uses > 0
+
+
+def _is_plain(value: object) -> bool:
+    return value is not None and not hasattr(type(value), "numel")
 
 
 def _hiding(value: Any, path: FieldPath, paths: Collection[FieldPath], hidden: _Hidden) -> Any:  # noqa: ANN401
