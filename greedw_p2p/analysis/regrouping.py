@@ -309,7 +309,7 @@ def _needs_rows(read: ReadBatch, batch: ScannedBatch) -> bool:
     if len(positions) == 1 or not _has_rows(read, positions):
         return False
     fields = [one for one in fields_of(read(positions)).values() if one is not None]
-    has_single_value = any(not (is_plain_list(one) or getattr(one, "ndim", 0)) for one in fields)
+    has_single_value = any(getattr(one, "ndim", 0) == 0 for one in fields if not is_plain_list(one))
     return has_single_value or not sample_scan.are_rows(read, positions)
 
 
