@@ -88,7 +88,7 @@ UNREGISTERED = {
     "greedw's own objects": {
         ("local_cluster.py", "setattr"), ("mutant.py", "setattr"), ("tasks.py", "setattr"),
         ("kernels.py", "LOOPS.provide"), ("loop_variables.py", "setattr"),
-        ("step_writes.py", "vars(module)['_buffers']"),
+        ("step_writes.py", "vars(module)['_buffers']"), ("padding_trace.py", "setattr"),
     },
     "data, such as a script's variables, tensors and gradients": {
         ("contents.py", "delattr"), ("contents.py", "setattr"), ("first_step_record.py", "setattr"),
@@ -97,12 +97,12 @@ UNREGISTERED = {
         ("parameter_gradients.py", "setattr"), ("saving.py", "setattr"),
         ("python_variables.py", "setattr"),
         ("tensor_undo.py", "setattr"), ("tensors.py", "setattr"), ("trainer_values.py", "setattr"),
-        ("script_variables.py", "setattr"),
+        ("script_variables.py", "setattr"), ("compiled.py", "setattr"),
     },
     "short-lived objects, which the registry would keep alive": {
         ("import_hooks.py", "loader.exec_module"), ("spawning.py", "process.join"),
         ("loader_hooks.py", "fetcher.fetch"), ("loader_hooks.py", "iterator._next_data"),
-        ("loader_workers.py", "fetcher.fetch"),
+        ("loader_workers.py", "fetcher.fetch"), ("executed_code.py", "frame.f_trace"),
     },
 }  # fmt: skip
 """The assignments that look like patches of a library, and need no ``patches.replace``."""

@@ -16,7 +16,7 @@ from greedw_p2p.programs.model_backend import Observer
 from greedw_p2p.programs.observations import LossCall
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
-from greedw_p2p.programs.value_uses import Use, use_of
+from greedw_p2p.programs.value_uses import ValueUse, use_of
 
 
 class _Hidden:
@@ -32,7 +32,7 @@ class _Hidden:
     __bool__ = __eq__ = __hash__ = _fail
 
     def __repr__(self) -> str:
-        return "" if use_of(sys._getframe(1)) is Use.REPORTED else self._fail()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        return "" if use_of(sys._getframe(1)) is ValueUse.REPORTED else self._fail()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
 
 def plain_fields(batch: Batch) -> set[FieldPath]:

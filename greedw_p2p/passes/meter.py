@@ -43,7 +43,7 @@ _AVERAGED_SHARES: Final = 16
 """The weight of the initial typical size, and the largest weight of all earlier shares."""
 
 
-class PassTime(NamedTuple):
+class TimedPass(NamedTuple):
     """The time of a pass, and whether it was the last one of its share."""
 
     size: int
@@ -63,7 +63,7 @@ class WorkMeter:
         self._typical: float = typical
         self._shares = _INITIAL_SHARES
         self._fixed, self._saturation = typical // 2, 0
-        self._times: list[PassTime] = []
+        self._times: list[TimedPass] = []
         self._next_fit = _FITTED_PASSES_MIN
         self._dealing_losses_ns: list[float] = []
 
@@ -99,7 +99,7 @@ class WorkMeter:
 
     def record_time(self, size: int, time_ns: int, *, is_last: bool = False) -> None:
         """Record the time of a pass."""
-        self._times.append(PassTime(max(size, 1), max(time_ns, 1), is_last))
+        self._times.append(TimedPass(max(size, 1), max(time_ns, 1), is_last))
 
     def record_sizes(self, padded: int, samples: int) -> None:
         """Update the typical size with that of some samples in the script's batches."""
@@ -127,7 +127,7 @@ class _Line(NamedTuple):
     download_ns: float = 0
 
 
-def fit(times: Sequence[PassTime]) -> tuple[int, int] | None:
+def fit(times: Sequence[TimedPass]) -> tuple[int, int] | None:
     """Return the fixed cost and the saturation; None if the sizes are too similar."""
     smallest, largest = min(times).size, max(times).size
     if largest < _SIZE_RATIO_MIN * smallest:
@@ -141,7 +141,7 @@ def fit(times: Sequence[PassTime]) -> tuple[int, int] | None:
     return round(min(best[0], _FIXED_SIZES_MAX * largest)), best[1]
 
 
-def _best_line(times: Sequence[PassTime], saturation: float) -> _Line:
+def _best_line(times: Sequence[TimedPass], saturation: float) -> _Line:
     plain = _fit_line(times, saturation, has_download=False)
     for is_last in (False, True):
         if sum(one.is_last == is_last for one in times) < _FITTED_PASSES_MIN:
@@ -150,7 +150,7 @@ def _best_line(times: Sequence[PassTime], saturation: float) -> _Line:
     return line if line.download_ns > 0 and line.error < _PARAMETER_GAIN * plain.error else plain
 
 
-def _fit_line(times: Sequence[PassTime], saturation: float, *, has_download: bool) -> _Line:
+def _fit_line(times: Sequence[TimedPass], saturation: float, *, has_download: bool) -> _Line:
     """Fit by least squares. Errors are relative, which limits the weight of a delayed pass."""
     last = [(has_download and one.is_last) / one.time_ns for one in times]
     columns = (

@@ -30,7 +30,7 @@ _METRIC_STORES: Final = ("._metrics[", "._total_train_tokens")
 _Position: TypeAlias = tuple[int, int]
 
 
-class Use(IntEnum):
+class ValueUse(IntEnum):
     """The furthest effect of a value."""
 
     REPORTED = 0
@@ -42,20 +42,20 @@ class Use(IntEnum):
     """The result of a comparison with it reaches more than logs and errors."""
 
 
-def use_of(frame: FrameType) -> Use:
+def use_of(frame: FrameType) -> ValueUse:
     """Return the use of the value that a frame's current instruction computes."""
     positions = islice(frame.f_code.co_positions(), frame.f_lasti // 2, None)
     line, last_line, column, last_column = next(positions)
     if line is None or last_line is None or column is None or last_column is None:
-        return Use.OTHER
+        return ValueUse.OTHER
     return _use_at(frame.f_code.co_filename, (line, column), (last_line, last_column))
 
 
 @lru_cache(maxsize=1024)
-def _use_at(path: str, start: _Position, end: _Position) -> Use:
+def _use_at(path: str, start: _Position, end: _Position) -> ValueUse:
     source = _parsed(path)
     node = source.node_around(start, end)
-    return Use.OTHER if node is None else source.use_of(node, frozenset())
+    return ValueUse.OTHER if node is None else source.use_of(node, frozenset())
 
 
 @lru_cache(maxsize=4)
@@ -84,27 +84,31 @@ class _Source:
                     found = node
         return found
 
-    def use_of(self, node: ast.AST, followed: frozenset[str]) -> Use:
+    def use_of(self, node: ast.AST, followed: frozenset[str]) -> ValueUse:
         """Return the use of a value that an expression computes or a statement gets."""
         parent = self._parents.get(node)
         if isinstance(node, ast.stmt):
             return self._effect_of(node, followed)
         if parent is None or isinstance(node, ast.NamedExpr | ast.Yield | ast.YieldFrom):
-            return Use.OTHER
+            return ValueUse.OTHER
         if isinstance(parent, ast.Lambda):
-            return Use.REPORTED if _is_output(node) else Use.RETURNED
+            return ValueUse.REPORTED if _is_output(node) else ValueUse.RETURNED
         use = self.use_of(parent, followed)
-        return Use.COMPARED if isinstance(parent, ast.Compare) and use > Use.REPORTED else use
+        return (
+            ValueUse.COMPARED
+            if isinstance(parent, ast.Compare) and use > ValueUse.REPORTED
+            else use
+        )
 
-    def _effect_of(self, statement: ast.stmt, followed: frozenset[str]) -> Use:
-        uses: Iterable[Use] = [Use.OTHER]
+    def _effect_of(self, statement: ast.stmt, followed: frozenset[str]) -> ValueUse:
+        uses: Iterable[ValueUse] = [ValueUse.OTHER]
         match statement:
             case ast.Assert() | ast.Raise() | ast.Pass():
                 uses = []
             case ast.Expr(value) if _is_output(value):
                 uses = []
             case ast.Return():
-                uses = [Use.RETURNED]
+                uses = [ValueUse.RETURNED]
             case ast.If(_, body, orelse) | ast.For(_, _, body, orelse):
                 uses = (self._effect_of(one, followed) for one in (*body, *orelse))
             case ast.Assign(targets):
@@ -115,21 +119,21 @@ class _Source:
                 pass
         return _furthest(uses)
 
-    def _use_of_target(self, target: ast.expr, followed: frozenset[str]) -> Use:
+    def _use_of_target(self, target: ast.expr, followed: frozenset[str]) -> ValueUse:
         if isinstance(target, ast.Tuple):
             return _furthest(self._use_of_target(one, followed) for one in target.elts)
         if _is_metric_store(ast.unparse(target)):
-            return Use.REPORTED
+            return ValueUse.REPORTED
         function, is_item = self._function_of(target), isinstance(target, ast.Subscript)
         target = target.value if isinstance(target, ast.Subscript) else target
         if not isinstance(target, ast.Name) or function is None:
-            return Use.OTHER
+            return ValueUse.OTHER
         if target.id in followed:
-            return Use.REPORTED
+            return ValueUse.REPORTED
         nodes = list(ast.walk(function))
         is_shared = any(_declares(one, target.id) for one in nodes)
         if is_shared or (is_item and not any(_creates_dict(one, target.id) for one in nodes)):
-            return Use.OTHER
+            return ValueUse.OTHER
         names = (one for one in nodes if isinstance(one, ast.Name) and one.id == target.id)
         reads = (one for one in names if isinstance(one.ctx, ast.Load))
         return _furthest(self.use_of(one, followed | {target.id}) for one in reads)
@@ -141,8 +145,8 @@ class _Source:
         return self._function_of(parent)
 
 
-def _furthest(uses: Iterable[Use]) -> Use:
-    return max(uses, default=Use.REPORTED)
+def _furthest(uses: Iterable[ValueUse]) -> ValueUse:
+    return max(uses, default=ValueUse.REPORTED)
 
 
 def _declares(node: ast.AST, name: str) -> bool:

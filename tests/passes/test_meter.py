@@ -7,7 +7,7 @@ import pytest
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.passes.costs import PassCosts, PlannedShare, ShareWork
-from greedw_p2p.passes.meter import PassTime, WorkMeter, fit
+from greedw_p2p.passes.meter import TimedPass, WorkMeter, fit
 from greedw_p2p.plan.shares.reported_speeds import implausible_reports, reported_speeds
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.reduction.parts import MetricSums
@@ -22,7 +22,7 @@ def test_fit_predicts_passes_despite_jitter_and_delays(fixed, saturation):
     sizes = [round(20 * 100 ** rng.random()) for _ in range(100)]
     factors = [4 if at % 20 == 0 else rng.gauss(1, 0.1) for at in range(100)]
     times = [
-        PassTime(s, round(1e4 * true.of_pass(s) * f)) for s, f in zip(sizes, factors, strict=True)
+        TimedPass(s, round(1e4 * true.of_pass(s) * f)) for s, f in zip(sizes, factors, strict=True)
     ]
 
     found = PassCosts(1, *fit(times))
@@ -33,8 +33,8 @@ def test_fit_predicts_passes_despite_jitter_and_delays(fixed, saturation):
 
 
 def test_similar_sizes_give_no_fit_and_a_constant_time_gives_the_fewest_passes():
-    assert fit([PassTime(*one) for one in [(100, 5), (110, 9), (100, 4), (120, 3)]]) is None
-    assert fit([PassTime(size, 7) for size in (100, 300, 200, 50)])[0] >= 3_000
+    assert fit([TimedPass(*one) for one in [(100, 5), (110, 9), (100, 4), (120, 3)]]) is None
+    assert fit([TimedPass(size, 7) for size in (100, 300, 200, 50)])[0] >= 3_000
 
 
 @pytest.mark.parametrize("download", [0, 500, 3_000])
@@ -44,7 +44,7 @@ def test_download_after_the_last_pass_does_not_make_large_passes_dear(download):
         sizes = sorted(round(100 * 20 ** rng.random()) for _ in range(3))
         for size in sizes:
             cost = true.of_pass(size) + download * (size == sizes[-1])
-            times.append(PassTime(size, round(1e4 * cost * rng.gauss(1, 0.05)), size == sizes[-1]))
+            times.append(TimedPass(size, round(1e4 * cost * rng.gauss(1, 0.05)), size == sizes[-1]))
 
     found = PassCosts(1, *fit(times))
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.programs.value_uses import Use, use_of
+from greedw_p2p.programs.value_uses import ValueUse, use_of
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
 VALUE_READS: Final = frozenset({
@@ -55,7 +55,7 @@ class Caller(NamedTuple):
 
     code: Code
     site: Hashable
-    use: Use
+    use: ValueUse
 
 
 class Callers:
@@ -85,8 +85,8 @@ class Callers:
         for frame in frames:
             use = use_of(frame)
             # A library's function, such as a tokenizer's decode, returns what it reads.
-            if use is Use.REPORTED or (use > Use.RETURNED and self._is_own(frame)):
-                return use is Use.REPORTED
+            if use is ValueUse.REPORTED or (use > ValueUse.RETURNED and self._is_own(frame)):
+                return use is ValueUse.REPORTED
             if _module_of(frame).startswith("greedw_p2p."):
                 break
         return False

@@ -18,7 +18,7 @@ from greedw_p2p.programs.batches import BatchSlice, leaves_of_batch
 from greedw_p2p.programs.observations import TracedBatch
 from greedw_p2p.programs.program import IGNORED_LABEL, Batch, Program
 from greedw_p2p.programs.type_guards import is_pair
-from greedw_p2p.programs.value_uses import Use
+from greedw_p2p.programs.value_uses import ValueUse
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, Code, name_of, tensors_in
 from greedw_p2p.pytorch.model.padding_trace import PaddingTrace
@@ -229,7 +229,7 @@ class _Trace:
         if (caller := self._callers.reader()) is None:
             return
         if origin.uses_weights:
-            if caller.code is Code.PROGRAM and caller.use is Use.COMPARED and not tensor.ndim:
+            if caller.code is Code.PROGRAM and caller.use is ValueUse.COMPARED and not tensor.ndim:
                 self._read.add(_Count(math.nan))
             return
         is_count = bool(origin.counts) and not (origin.conditions or origin.rows)
