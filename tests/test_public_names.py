@@ -27,6 +27,7 @@ PUBLIC_NAMES = (
     "greedw.train",
     "greedw_cli",
     "greedw_daemon",
+    "greedw_daemon.LocalCluster",
     "greedw_daemon.trial",
     "greedw_p2p",
     "greedw_p2p.Boot",

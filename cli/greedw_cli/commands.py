@@ -218,10 +218,11 @@ app = typer.Typer(
     cls=lazy_group(_COMMANDS),
     name="greedw",
     help=(
-        "Run scripts and sweeps on your other machines, or share one PyTorch training among them."
-        "\n\nSet up the machines with greedw up HOST..., then replace python with greedw run --on "
-        "any, or with greedw run for a shared training. greedw jobs lists the runs, and greedw "
-        "demo shows an emulated cluster on this machine."
+        "Train one model on several unequal machines, without a server, by GreedW's greedy tree "
+        "and DSANA's scheduling. greedw also runs whole scripts and sweeps on other machines."
+        "\n\ngreedw demo shows an emulated cluster on this machine. Set up real machines with "
+        "greedw up HOST..., then replace python with greedw run for a shared training, or with "
+        "greedw run --on any for a whole script. greedw jobs lists the runs."
     ),
     epilog=EPILOG,
     no_args_is_help=True,
@@ -299,6 +300,8 @@ lab = typer.Typer(
         {
             "up": LazyCommand("experiments.lab:up"),
             "set": LazyCommand("experiments.lab:change"),
+            "kill": LazyCommand("experiments.lab:kill"),
+            "restart": LazyCommand("experiments.lab:restart"),
             "status": LazyCommand("experiments.lab:status"),
             "down": LazyCommand("experiments.lab:down"),
             "host": LazyCommand("experiments.lab_host:host", is_hidden=True),

@@ -28,4 +28,21 @@ The packages:
 - ``events``, ``monitoring``: The event feed and Prometheus metrics.
 - ``upgrading``: Upgrades to a newly installed build.
 - ``emulation``, ``harness``: Emulated slow machines and real daemons for the demo, labs and tests.
+
+``LocalCluster`` is the package's public API. Everything else may change in any version.
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from greedw_daemon.harness.cluster import LocalCluster
+
+__all__ = ["LocalCluster"]
+
+
+def __getattr__(name: str) -> object:
+    """Import the harness lazily, because every worker and rank imports this package."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.harness.cluster"), name)

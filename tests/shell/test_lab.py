@@ -1,14 +1,18 @@
-"""``greedw lab`` with real daemons: emulated speeds and bandwidths, and teardown."""
+"""``greedw lab`` with real daemons: emulated speeds, bandwidths and crashes, and teardown."""
 
 import json
+import shlex
 import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import pytest
 
+from greedw_cli.experiments.lab_host import LabSpec
+from greedw_daemon.harness.lab_profile import PROFILES
 from tests.programs.tiny import TINY
 from tests.support.faulty_namespaces import namespaces_are_allowed
 
@@ -78,6 +82,69 @@ def test_nodes_follow_the_profile_until_they_are_changed(
     down = lab("down")
     assert (down.code, (tmp_path / "lab").exists()) == (0, False), down
     assert lab("status").code == 3
+
+
+def wait_for_states(lab: Callable[..., Any], *expected: str) -> None:
+    deadline_s = time.monotonic() + WAIT_S
+    while True:
+        states = tuple(node["state"] for node in lab("status", "--json").json()["nodes"])
+        if states == expected:
+            return
+        assert time.monotonic() < deadline_s, states
+        time.sleep(0.1)
+
+
+@pytest.mark.slow
+def test_killed_machine_is_down_until_the_printed_command_restarts_it(
+    greedw: Run, lab: Callable[..., Any], start_greedw: Start, tmp_path: Path
+) -> None:
+    def status_of_second() -> Any:
+        return greedw("--state-dir", tmp_path / "lab" / "lab-1", "status", "--json")
+
+    bring_up(start_greedw, tmp_path, "--slow-all", "1")
+    assert lab("kill", "7").code == 2
+    killed = lab("kill", "1")
+    assert (killed.code, status_of_second().code) == (0, 3), killed
+    assert lab("kill", "1").code == 0
+    _, *arguments = shlex.split(killed.out.partition("To start it again: ")[2])
+    assert greedw(*arguments).out == "lab-1 is running again.\n"
+    wait_for_states(lab, "alive", "alive")
+    first_pid = status_of_second().json()["pid"]
+    assert lab("restart", "lab-1").code == 0
+    assert status_of_second().json()["pid"] != first_pid
+    wait_for_states(lab, "alive", "alive")
+    assert lab("status", "--json").json()["nodes"][1]["up_mbit"] == 10
+
+
+@pytest.mark.slow
+def test_failed_restart_shows_the_log_and_leaves_the_lab_usable(
+    lab: Callable[..., Any], start_greedw: Start, tmp_path: Path
+) -> None:
+    bring_up(start_greedw, tmp_path, "--slow-all", "1")
+    assert lab("kill", "1").code == 0
+    state_dir = tmp_path / "lab" / "lab-1"
+    moved = state_dir.rename(tmp_path / "moved")
+    state_dir.touch()
+    failed = lab("restart", "1")
+    assert failed.code == 1
+    assert "could not restart lab-1" in failed.err
+    assert "is not a directory" in failed.err
+    assert lab("restart", "0").code == 0
+    state_dir.unlink()
+    moved.rename(state_dir)
+    assert lab("restart", "1").code == 0
+    wait_for_states(lab, "alive", "alive")
+
+
+def test_request_to_a_lab_whose_process_has_ended_fails_at_once(
+    lab: Callable[..., Any], tmp_path: Path
+) -> None:
+    spec = LabSpec(("lab-0",), PROFILES["equal"], slow_all=1, netns=False)
+    (tmp_path / "lab").mkdir()
+    (tmp_path / "lab" / "lab.json").write_bytes(msgspec.json.encode(spec))
+    answer = lab("restart", "0")
+    assert answer.code == 3
+    assert "greedw lab up" in answer.err
 
 
 @pytest.mark.slow

@@ -1,8 +1,9 @@
-"""The ``lab`` commands: a local cluster with adjustable emulated speed and bandwidth."""
+"""The ``lab`` commands: a local cluster with emulated speeds, bandwidths and crashes."""
 
 # Only recent releases of typer have the successors of an option's ``min`` and ``max``.
 # pyright: reportDeprecated=false
 
+import shlex
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -12,7 +13,13 @@ from rich.table import Table
 from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, member_status
-from greedw_cli.experiments.lab_host import Lab, LabSpec, default_lab_directory, start_lab
+from greedw_cli.experiments.lab_host import (
+    Lab,
+    LabSpec,
+    NodeAction,
+    default_lab_directory,
+    start_lab,
+)
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.emulation.conditions import NodeConditions
@@ -33,6 +40,13 @@ Directory = Annotated[
         envvar="GREEDW_LAB_DIR",
         show_default=False,
         help="Directory for the lab's files. Default: a per-user directory.",
+    ),
+]
+
+NodeName = Annotated[
+    str,
+    typer.Argument(
+        metavar="NODE", help="The machine's name or number, as shown by greedw lab status."
     ),
 ]
 
@@ -93,16 +107,11 @@ def up(
             "computer's cores."
         )
     print_line(f"Next: export GREEDW_STATE_DIR={first}")
-    print_line("      greedw train; greedw lab set 1 --rate 20 --slow 4; greedw lab down")
+    print_line("      greedw train; greedw lab set 1 --rate 20; greedw lab kill 1; greedw lab down")
 
 
 def change(
-    node: Annotated[
-        str,
-        typer.Argument(
-            metavar="NODE", help="The machine's name or number, as shown by greedw lab status."
-        ),
-    ],
+    node: NodeName,
     *,
     rate: Annotated[
         float | None,
@@ -140,9 +149,7 @@ def change(
     A profile with changing links overwrites the bandwidth at its next change.
     """
     lab = Lab(_lab_directory(directory))
-    name = node if node in lab.spec.names else f"lab-{node}"
-    if name not in lab.spec.names:
-        raise typer.BadParameter(f"{node!r} is not one of {', '.join(lab.spec.names)}")
+    name = _name_of(node, lab)
     before = lab.node(name)
     default_up_mbit, default_down_mbit = (
         (before.up_mbit, before.down_mbit) if rate is None else (rate, rate)
@@ -159,6 +166,26 @@ def change(
         raise typer.BadParameter(str(error)) from error
     lab.set_node(name, after)
     print_line(f"{name}: {_format_conditions(after)}")
+
+
+def kill(node: NodeName, *, directory: Directory = None) -> None:
+    """Kill a machine's daemon without warning, as a crash would. Its files stay."""
+    lab = Lab(_lab_directory(directory))
+    name = _name_of(node, lab)
+    lab.request(NodeAction.KILL, name)
+    restart_command = ["greedw", "lab", "restart", name]
+    if directory is not None:
+        restart_command += ["--directory", str(lab.directory)]
+    print_line(f"{name} is down. To start it again: {shlex.join(restart_command)}")
+
+
+def restart(node: NodeName, *, directory: Directory = None) -> None:
+    """Start a machine's daemon again from its files. A running daemon is killed first."""
+    lab = Lab(_lab_directory(directory))
+    name = _name_of(node, lab)
+    with reporting_wait(lambda: f"the daemon of {name} is starting"):
+        lab.request(NodeAction.RESTART, name)
+    print_line(f"{name} is running again.")
 
 
 def status(*, as_json: AsJson = False, directory: Directory = None) -> None:
@@ -209,6 +236,13 @@ def down(*, directory: Directory = None) -> None:
 
 def _lab_directory(given: Path | None) -> Path:
     return default_lab_directory() if given is None else given.expanduser().absolute()
+
+
+def _name_of(node: str, lab: Lab) -> str:
+    name = node if node in lab.spec.names else f"lab-{node}"
+    if name not in lab.spec.names:
+        raise typer.BadParameter(f"{node!r} is not one of {', '.join(lab.spec.names)}")
+    return name
 
 
 def _members(lab: Lab) -> dict[str, MemberStatus]:

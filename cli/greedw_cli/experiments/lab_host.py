@@ -2,6 +2,10 @@
 
 ``greedw lab up`` starts the process in the background. The process holds a lock in the lab's
 directory, so a free lock means that the lab has stopped, whether cleanly or not.
+
+Only this process can restart a daemon, because it is their parent. A command therefore creates a
+request file, such as ``lab-1.restart``. The process acts, writes any error to ``lab-1.error``, and
+then removes the request.
 """
 
 import contextlib
@@ -13,7 +17,9 @@ import subprocess
 import sys
 import time
 from dataclasses import replace
+from enum import StrEnum
 from functools import cached_property
+from itertools import product
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -42,6 +48,14 @@ _SPEC_FILE: Final = "lab.json"
 _LOCK_FILE: Final = "lab.lock"
 _LOG_FILE: Final = "lab.log"
 _READY_FILE: Final = "ready"
+_ERROR_SUFFIX: Final = "error"
+
+
+class NodeAction(StrEnum):
+    """What a command can ask the host process to do. The value is the request file's suffix."""
+
+    KILL = "kill"
+    RESTART = "restart"
 
 
 class LabSpec(msgspec.Struct, frozen=True):
@@ -82,11 +96,7 @@ class Lab:
         try:
             self.spec = msgspec.json.decode((directory / _SPEC_FILE).read_bytes(), type=LabSpec)
         except (OSError, msgspec.MsgspecError) as error:
-            raise DaemonError(
-                f"no lab is running in {directory}",
-                hint="greedw lab up",
-                exit_code=Exit.NOT_RUNNING,
-            ) from error
+            raise _no_lab_error(directory) from error
 
     def is_running(self) -> bool:
         """Return whether the host process is running."""
@@ -99,6 +109,37 @@ class Lab:
     def set_node(self, name: str, node: NodeConditions) -> None:
         """Change a node's conditions with immediate effect."""
         self._conditions.set(name, self.spec.to_effective(node))
+
+    def request(self, action: NodeAction, name: str) -> None:
+        """Have the host process kill or restart a node, and wait until it has.
+
+        Raises:
+            DaemonError: the lab is not running or does not answer, or the node did not start.
+        """
+        request_file = self.directory / f"{name}.{action}"
+        error_file = self.directory / f"{name}.{_ERROR_SUFFIX}"
+        error_file.unlink(missing_ok=True)
+        request_file.touch()
+        try:
+            self._wait_for_removal(request_file, f"{action} {name}")
+        finally:
+            request_file.unlink(missing_ok=True)
+        if error_file.exists():
+            hint = error_file.read_text(encoding="utf-8")
+            raise DaemonError(f"the lab could not {action} {name}", hint=hint)
+
+    def _wait_for_removal(self, request_file: Path, description: str) -> None:
+        deadline_s = time.monotonic() + START_TIMEOUT_S
+        while request_file.exists():
+            if not self.is_running():
+                raise _no_lab_error(self.directory)
+            if time.monotonic() > deadline_s:
+                raise DaemonError(
+                    f"the lab did not {description} within {START_TIMEOUT_S:.0f} s",
+                    hint=f"see {self.directory / _LOG_FILE} for details",
+                    exit_code=Exit.UNREACHABLE,
+                )
+            time.sleep(_POLL_S)
 
     def stop(self) -> None:
         """Stop the lab and remove its directory.
@@ -132,6 +173,12 @@ class Lab:
         except (OSError, ValueError):  # the lab has not started yet or is being removed
             pass
         return None
+
+
+def _no_lab_error(directory: Path) -> DaemonError:
+    return DaemonError(
+        f"no lab is running in {directory}", hint="greedw lab up", exit_code=Exit.NOT_RUNNING
+    )
 
 
 def default_lab_directory() -> Path:
@@ -214,13 +261,35 @@ def _start_cluster(
 def _serve(
     cluster: LocalCluster, spec: LabSpec, conditions: Conditions, kernel: KernelLab | None
 ) -> None:
-    """Apply scheduled and requested changes of conditions until a signal arrives."""
+    """Apply changes of conditions, and kill and restart nodes, until a signal arrives."""
     changes = LinkChanges(spec.profile, conditions, time.monotonic())
     while True:
         changes.poll(time.monotonic())
         if kernel is not None:
             kernel.apply({name: conditions.of(name) for name in spec.names})
+        for name, action in product(spec.names, NodeAction):
+            _serve_request(cluster, name, action)
         cluster.pause(_POLL_S)
+
+
+def _serve_request(cluster: LocalCluster, name: str, action: NodeAction) -> None:
+    """Perform an action if a command has requested it."""
+    request_file = cluster.directory / f"{name}.{action}"
+    if not request_file.exists():
+        return
+    for daemon in cluster.daemons.values():
+        # A daemon that the user has stopped in another way must not fail this request.
+        daemon.expected_to_run = daemon.is_running()
+    try:
+        match action:
+            case NodeAction.KILL:
+                cluster.kill(name)
+            case NodeAction.RESTART:
+                cluster.restart(name)
+    except DaemonError as error:
+        error_file = cluster.directory / f"{name}.{_ERROR_SUFFIX}"
+        error_file.write_text(f"{error}\n{error.hint}", encoding="utf-8")
+    request_file.unlink(missing_ok=True)
 
 
 def _prepare_directory(directory: Path) -> None:

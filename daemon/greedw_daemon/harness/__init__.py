@@ -1,1 +1,1 @@
-"""Local multi-process harness for ``greedw demo``, ``greedw lab`` and ``greedw bench``."""
+"""Real daemons on one machine: ``LocalCluster``, for experiments, the demo, labs and benchmarks."""

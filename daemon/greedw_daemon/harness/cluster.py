@@ -1,180 +1,134 @@
-"""Start, monitor and clean up a local cluster of daemon processes.
+"""A cluster of real daemons on this machine, which trains while its members and links change.
 
-Each daemon has its own state directory under a common parent and listens on an ephemeral loopback
-port. A daemon exits when the process that started it exits for any reason, so none is orphaned.
+The methods that ``docs/harness.md`` lists are public, as ``greedw_daemon.LocalCluster``.
 """
 
-import contextlib
-import os
-import shutil
-import signal
-import tempfile
-import threading
-import time
-import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future
-from functools import partial
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
+from greedw_daemon.cluster.state_dir import clean_name
 from greedw_daemon.control import calls
-from greedw_daemon.control.call import Call, ReplyT
-from greedw_daemon.control.status import DaemonStatus
-from greedw_daemon.harness.network import DaemonNetwork
-from greedw_daemon.harness.process import (
-    CALL_TIMEOUT_S,
-    EXIT_TIMEOUT_S,
-    LOG_LINES,
-    TAG_VARIABLE,
-    DaemonExitedError,
-    DaemonProcess,
-    Popen,
-)
-from greedw_daemon.system import proc_files
-from greedw_p2p.config import Address
+from greedw_daemon.control.job_calls import SubmitTraining
+from greedw_daemon.emulation.conditions import Conditions, NodeConditions
+from greedw_daemon.harness.daemon_group import DaemonGroup
+from greedw_daemon.harness.lab import CONDITIONS_FILE, set_conditions
+from greedw_daemon.harness.lab_profile import validate_conditions
+from greedw_daemon.harness.process import DaemonProcess
+from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError, Exit
-
-START_TIMEOUT_S: Final = 120.0
-"""Timeout from process start to the first response on the control socket.
-
-On a busy machine, the first start of several daemons took 20 s, because each compiles the planner's
-kernels. A daemon that exits is detected immediately.
-"""
+from greedw_p2p.node.status import JobStage, JobStatus
 
 MEMBERS_TIMEOUT_S: Final = 30.0
-GRACEFUL_STOP_S: Final = 3.0
-"""Time allowed for the daemons to leave gracefully, one by one, before a second SIGTERM."""
-
-STOP_TIMEOUT_S: Final = 8.0
-"""Shutdown timeout, after which the remaining daemons are killed."""
-
-POLL_S: Final = 0.05
-POLL_MAX_S: Final = 0.25
-POLL_FRACTION: Final = 0.05
-"""Polling interval as a fraction of the time waited so far, clamped to the bounds above.
-
-The backoff matters because each poll is a control-socket call, and answering such calls is most of
-an idle daemon's work.
-"""
+JOB_TIMEOUT_S: Final = 300.0
+"""Timeout of a wait that involves a job. The first job also compiles its kernels."""
 
 
-ResultT = TypeVar("ResultT")
-SignalShield = Callable[[], contextlib.AbstractContextManager[object]]
-"""Factory for a context manager that defers exceptions from signal handlers in a short block."""
+class LocalCluster(DaemonGroup):
+    """Named machines, each a ``greedwd`` process with its own state directory and port.
 
-
-class LocalCluster:
-    """A set of local daemons that are shut down together.
-
-    Use it as a context manager. ``close`` is idempotent, and a second call completes an interrupted
-    one.
+    Use ``formed`` in a ``with`` statement, which stops all processes at its end. A method raises
+    ``DaemonError`` for a wrong argument, after a timeout, and if a daemon exits by itself.
     """
 
-    def __init__(
-        self,
-        names: Sequence[str],
-        *,
-        directory: Path | None = None,
-        environment: Mapping[str, str] | None = None,
-        shield: SignalShield = contextlib.nullcontext,
-        network: DaemonNetwork | None = None,
-        popen: Popen | None = None,
-    ) -> None:
-        """Configure the cluster without starting a process or creating a directory.
+    @classmethod
+    def formed(
+        cls, members: Sequence[str], *, joining: Sequence[str] = (), directory: Path | None = None
+    ) -> Self:
+        """Start the ``members`` with unlimited links, and return once they are one cluster.
 
-        A given ``directory`` is kept; otherwise a temporary one is used. A given ``network``
-        connects the daemons and is closed at the end. ``popen`` replaces ``subprocess.Popen`` for
-        starting them.
+        Args:
+            members: the machines' names. The first one has the tie-breaking vote.
+            joining: further machines, which stay off until ``join``.
+            directory: a new directory that keeps the states and logs; by default a temporary one.
         """
-        self._shield = shield
-        self._network = network
-        self._tag = uuid.uuid4().hex
-        self._temporary: Path | None = None
-        if directory is None:
-            # The name is unpredictable, and mkdir fails if it already exists.
-            self._temporary = directory = Path(tempfile.gettempdir()) / f"greedw-{self._tag}"
-        self.directory = directory
-        self.skip_waits = False
-        """Whether ``close`` kills the daemons without waiting. A signal handler may set it."""
-        self.daemons = {
-            name: DaemonProcess(
-                name, directory, tag=self._tag, environment=environment, popen=popen
-            )
-            for name in names
-        }
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    @property
-    def first(self) -> DaemonProcess:
-        """The daemon that creates the cluster by default."""
-        return next(iter(self.daemons.values()))
-
-    @property
-    def network(self) -> DaemonNetwork:
-        """The network passed to the constructor."""
-        assert self._network is not None, "this cluster was created without a network"
-        return self._network
-
-    def make_directory(self) -> Path:
-        """Return the cluster's directory, creating it first if it is temporary and missing."""
-        if self._temporary is not None and not self._temporary.exists():
-            self._temporary.mkdir(mode=0o700)
-        return self.directory
-
-    def start(self, *names: str) -> None:
-        """Start or restart the named daemons (default: all) and wait until they respond."""
-        self.make_directory()
-        chosen = [self.daemons[name] for name in names or self.daemons]
-        for daemon in chosen:
-            if self._network is not None:
-                self._network.before_start(daemon)
-            with self._shield():
-                daemon.start()
-        for daemon in chosen:
-            status = self.wait_for(
-                partial(_try_status, daemon),
-                START_TIMEOUT_S,
-                f"{daemon.name} to respond",
-                log_source=daemon,
-            )
-            if self._network is not None:
-                self._network.after_start(daemon.name, _address(status.listening))
+        names = [*members, *joining]
+        if not members or len(set(names)) < len(names):
+            raise _usage_error(f"a cluster needs a member, and distinct names, not {names}")
+        for name in names:
+            if not name or clean_name(name) != name:
+                raise _usage_error(f"{name!r} is no name for a machine; use letters and digits")
+        if directory is not None:
+            directory = _new_directory(Path(directory))
+        with ExitStack() as on_failure:
+            cluster = on_failure.enter_context(cls(names, directory=directory))
+            set_conditions(cluster, dict.fromkeys(names, NodeConditions()))
+            cluster.start(*members)
+            cluster.form(names=members)
+            on_failure.pop_all()
+        return cluster
 
     def form(self, cluster: str = "local", names: Iterable[str] = ()) -> None:
         """Create a cluster on the first named daemon (default: all) and join the others to it.
 
         The members are admitted in the given order, on which the placement of ranks depends.
         """
-        founder, *others = [self.daemons[name] for name in names or self.daemons]
-        self.send(founder, calls.FoundCluster(cluster), f"{founder.name} to create the cluster")
-        members = [founder.name]
-        for daemon in others:
-            self.join(daemon.name, by=founder.name)
-            members.append(daemon.name)
-            # The call returns before the admission, so the next daemon could overtake this one.
-            is_admitted = partial(_has_members, founder, sorted(members))
-            self.wait_for(
-                is_admitted, MEMBERS_TIMEOUT_S, f"{daemon.name} to be admitted", log_source=daemon
-            )
+        founder, *others = members = list(names or self.daemons)
+        call = calls.FoundCluster(cluster)
+        self.send(self._daemon(founder), call, f"{founder} to create the cluster")
+        for name in others:
+            self.join(name, by=founder)
         self.wait_for_members(members)
 
-    def join(self, name: str, *, by: str) -> None:
-        """Join a daemon to the cluster with an invitation from ``by``, as a user would."""
+    # -- changing the machines -----------------------------------------------------------------
+
+    def join(self, name: str, *, by: str | None = None) -> None:
+        """Start a machine if it is off, invite it, and wait until it is admitted.
+
+        The invitation comes from ``by``, or else from the first running member.
+        """
+        daemon = self._daemon(name)
+        inviter = self._first_member() if by is None else self._daemon(by)
+        if not daemon.is_running():
+            self.start(name)
         description = f"{name} to join"
-        token = self.send(self.daemons[by], calls.CreateInvite(ttl_s=600), description).token
-        self.send(self.daemons[name], calls.JoinCluster(token), description, MEMBERS_TIMEOUT_S)
+        token = self.send(inviter, calls.CreateInvite(ttl_s=600), description).token
+        self.send(daemon, calls.JoinCluster(token), description, MEMBERS_TIMEOUT_S)
+        self.wait_for(
+            lambda: name in alive_members(inviter.status()),
+            MEMBERS_TIMEOUT_S,
+            f"{name} to be admitted",
+            log_source=daemon,
+        )
+
+    def leave(self, name: str) -> None:
+        """Remove a member after the current round. Its daemon keeps running, and can join again."""
+        daemon = self._daemon(name)
+        if not daemon.is_running():
+            raise _usage_error(f"{name} cannot leave, because it is not running")
+        self.send(daemon, calls.LeaveCluster(), f"{name} to leave", JOB_TIMEOUT_S)
+
+    def kill(self, name: str) -> None:
+        """Kill a machine's daemon with SIGKILL, which also ends its workers. Its files stay."""
+        daemon = self._daemon(name)
+        if daemon.is_running():
+            daemon.kill()
+        daemon.expected_to_run = False
+
+    def restart(self, name: str) -> None:
+        """Start a machine from its files, killing it first if it runs, and wait until it responds.
+
+        A member then rejoins by itself, as soon as the cluster has a quorum.
+        """
+        self.kill(name)
+        self.start(name)
+
+    def set_link(self, name: str, *, mbit: float) -> None:
+        """Limit a machine's upload and its download to ``mbit`` Mbit/s; 0 removes the limit."""
+        self._change_conditions(name, up_mbit=mbit, down_mbit=mbit)
+
+    def set_slowdown(self, name: str, factor: float) -> None:
+        """Make a machine compute ``factor`` times as slowly as this computer."""
+        self._change_conditions(name, slowdown=factor)
 
     def wait_for_members(self, names: Iterable[str], timeout_s: float = MEMBERS_TIMEOUT_S) -> None:
         """Wait until each named daemon reports exactly the named daemons as alive."""
         expected = sorted(names)
         for name in expected:
-            daemon = self.daemons[name]
+            daemon = self._daemon(name)
             self.wait_for(
                 partial(_has_members, daemon, expected),
                 timeout_s,
@@ -182,170 +136,90 @@ class LocalCluster:
                 log_source=daemon,
             )
 
-    def send(
-        self,
-        daemon: DaemonProcess,
-        call: Call[ReplyT],
-        description: str,
-        timeout_s: float = CALL_TIMEOUT_S,
-    ) -> ReplyT:
-        """Make a possibly slow control call while watching all daemons for unexpected exits.
+    # -- training ------------------------------------------------------------------------------
+
+    def train(self, model: str, **options: object) -> str:
+        """Submit the training of a built-in model, and return the job's id without waiting for it.
+
+        The options are those of ``greedw train``, such as ``epochs=2`` or ``learning_rate=0.05``.
+        """
+        call = SubmitTraining(JobRequest.parse({**options, "kind": model}))
+        return self.send(self._first_member(), call, f"{model} to load", JOB_TIMEOUT_S).job
+
+    def wait_for_round(self, job: str, number: int, timeout_s: float = JOB_TIMEOUT_S) -> JobStatus:
+        """Wait until a job has completed ``number`` rounds, and return its status.
 
         Raises:
-            DaemonError: the call failed or a daemon exited. ``description`` names the awaited
-                event.
+            DaemonError: the job has ended with fewer rounds.
         """
-        return self._watch(daemon, partial(daemon.send, call, timeout_s), description, timeout_s)
 
-    def call(
-        self,
-        daemon: DaemonProcess,
-        name: str,
-        description: str,
-        /,
-        *,
-        timeout_s: float = CALL_TIMEOUT_S,
-        **arguments: object,
-    ) -> dict[str, Any]:
-        """Like ``send``, but through a ``RawClient``."""
-        request = partial(daemon.call, name, timeout_s=timeout_s, **arguments)
-        return self._watch(daemon, request, description, timeout_s)
+        def at_round() -> JobStatus | None:
+            status = self._status_of(job)
+            if status is None or status.round >= number:
+                return status
+            if _is_final(status):
+                raise _ended_error(status, f"round {number}")
+            return None
 
-    def _watch(
-        self,
-        daemon: DaemonProcess,
-        request: Callable[[], ResultT],
-        description: str,
-        timeout_s: float,
-    ) -> ResultT:
-        response: Future[ResultT] = Future()
+        return self.wait_for(at_round, timeout_s, f"round {number} of job {job}")
 
-        def make_call() -> None:
-            try:
-                response.set_result(request())
-            except DaemonError as error:
-                response.set_exception(error)
-
-        # With daemon=True, the thread does not delay the exit if a signal interrupts the wait.
-        threading.Thread(target=make_call, name="control call", daemon=True).start()
-        return self.wait_for(
-            lambda: response.result() if response.done() else None,
-            timeout_s + EXIT_TIMEOUT_S,
-            description,
-            log_source=daemon,
-        )
-
-    def wait_for(
-        self,
-        condition: Callable[[], ResultT | None],
-        timeout_s: float,
-        description: str,
-        *,
-        log_source: DaemonProcess | None = None,
-    ) -> ResultT:
-        """Poll until ``condition`` returns a truthy value, and return that value.
+    def wait_for_job(self, job: str, timeout_s: float = JOB_TIMEOUT_S) -> JobStatus:
+        """Wait until a job has finished, and return its status.
 
         Raises:
-            DaemonError: the wait timed out or a daemon exited unexpectedly. The hint is the log
-                tail of the daemon that exited, or of ``log_source`` (default: the first) on a
-                timeout.
+            DaemonError: the job has ended in another way.
         """
-        start_s = time.monotonic()
-        while True:
-            try:
-                if result := condition():
-                    return result
-            except DaemonError as error:
-                self._raise_if_exited(error, description)
-                raise
-            self.check_running(description)
-            waited_s = time.monotonic() - start_s
-            if waited_s > timeout_s:
-                raise DaemonError(
-                    f"timed out after {timeout_s:.0f} s waiting for {description}",
-                    hint=(log_source or self.first).log_tail(),
-                    exit_code=Exit.UNREACHABLE,
-                )
-            self.pause(min(max(POLL_S, POLL_FRACTION * waited_s), POLL_MAX_S))
 
-    def pause(self, seconds: float) -> None:
-        """Sleep between polls. A signal received during the sleep takes effect afterwards."""
-        with self._shield():
-            time.sleep(seconds)
+        def final_status() -> JobStatus | None:
+            status = self._status_of(job)
+            return status if status is not None and _is_final(status) else None
 
-    def log_tails(self, lines: int = LOG_LINES) -> str:
-        """Return the last lines of every daemon's log, each headed by the daemon's name."""
-        return "\n".join(daemon.log_tail(lines) for daemon in self.daemons.values())
+        status = self.wait_for(final_status, timeout_s, f"job {job} to finish")
+        if status.state is not JobStage.FINISHED:
+            raise _ended_error(status, "its end")
+        return status
 
-    def close(self) -> None:
-        """Stop all daemons, gracefully at first, and remove the temporary directory."""
-        start_s = time.monotonic()
-        for deadline_s in (start_s + GRACEFUL_STOP_S, start_s + STOP_TIMEOUT_S):
-            # The second SIGTERM makes a daemon exit without waiting for consensus.
-            for daemon in self.daemons.values():
-                daemon.signal(signal.SIGTERM)
-                daemon.thaw()  # a stopped process handles SIGTERM only after SIGCONT
-            self._wait_until_exited(deadline_s)
-        for daemon in self.daemons.values():
-            daemon.signal(signal.SIGKILL)
-            daemon.wait(STOP_TIMEOUT_S)
-        self._kill_strays()
-        if self._network is not None:
-            self._network.close()
-        if self._temporary is not None:
-            shutil.rmtree(self._temporary, ignore_errors=True)
+    # -- internals -----------------------------------------------------------------------------
 
-    def strays(self) -> list[int]:
-        """Return the PIDs of this harness's running processes, including workers."""
-        found: list[int] = []
-        for pid in proc_files.process_ids():
-            with contextlib.suppress(OSError):  # the process exited or belongs to another user
-                if proc_files.environment_of(pid).get(TAG_VARIABLE) == self._tag:
-                    found.append(pid)
-        return found
+    def _daemon(self, name: str) -> DaemonProcess:
+        if name not in self.daemons:
+            raise _usage_error(
+                f"this cluster has no machine {name!r}, only {', '.join(self.daemons)}; "
+                "LocalCluster.formed needs all names, as members or in joining"
+            )
+        return self.daemons[name]
 
-    def leftovers(self) -> list[str]:
-        """Return the processes and directories that ``close`` failed to remove."""
-        found = [f"process {pid}" for pid in self.strays()]
-        if self._temporary is not None and self._temporary.exists():
-            found.append(f"directory {self._temporary}")
-        return found
+    def _running_members(self) -> list[DaemonProcess]:
+        running = (daemon for daemon in self.daemons.values() if daemon.is_running())
+        members = [daemon for daemon in running if daemon.send(calls.GetStatus()).has_cluster]
+        if not members:
+            raise _usage_error("no member of the cluster is running; restart one first")
+        return members
 
-    def _wait_until_exited(self, deadline_s: float) -> None:
-        while any(daemon.is_running() for daemon in self.daemons.values()):
-            if self.skip_waits or time.monotonic() > deadline_s:
-                return
-            time.sleep(POLL_S)
+    def _first_member(self) -> DaemonProcess:
+        return self._running_members()[0]
 
-    def _kill_strays(self) -> None:
-        """Kill workers that outlived a killed daemon. Their parent-death signal can be delayed."""
-        deadline_s = time.monotonic() + 1.0
-        while (strays := self.strays()) and time.monotonic() < deadline_s and not self.skip_waits:
-            time.sleep(POLL_S)
-        # A killed process needs CPU time to exit, and may just have started another.
-        deadline_s = time.monotonic() + STOP_TIMEOUT_S
-        while strays:
-            for pid in strays:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-            if self.skip_waits or time.monotonic() > deadline_s:
-                return
-            time.sleep(POLL_S)
-            strays = self.strays()
+    def _status_of(self, job: str) -> JobStatus | None:
+        """Return the most advanced status of a job, because a restarted member lags behind."""
+        listed = [daemon.send(calls.GetJobs()).jobs for daemon in self._running_members()]
+        known = [status for statuses in listed for status in statuses if status.id == job]
+        if not known:
+            raise _usage_error(f"no running member knows a job {job!r}")
+        # An interrupted job continues as soon as its restarted members have a quorum.
+        current = (status for status in known if status.state is not JobStage.INTERRUPTED)
+        return max(current, key=lambda status: (status.round, _is_final(status)), default=None)
 
-    def check_running(self, description: str) -> None:
-        """Raise DaemonExitedError if a daemon has exited unexpectedly."""
-        for daemon in self.daemons.values():
-            if daemon.expected_to_run and not daemon.is_running():
-                raise DaemonExitedError(daemon, description)
+    @cached_property
+    def _conditions(self) -> Conditions:
+        return Conditions(self.directory / CONDITIONS_FILE)
 
-    def _raise_if_exited(self, error: DaemonError, description: str) -> None:
-        """Raise DaemonExitedError, with the log tail, if a daemon's exit caused ``error``."""
-        self.check_running(description)
-        deadline_s = time.monotonic() + EXIT_TIMEOUT_S
-        while error.exit_code == Exit.NOT_RUNNING and time.monotonic() < deadline_s:
-            self.pause(POLL_S)
-            self.check_running(description)
+    def _change_conditions(self, name: str, **changes: float) -> None:
+        before = self._conditions.of(self._daemon(name).name)
+        try:
+            after = validate_conditions(replace(before, **changes))
+        except ValueError as error:
+            raise _usage_error(f"{name}: {error}") from error
+        self._conditions.set(name, after)
 
 
 def alive_members(status: Mapping[str, Any]) -> list[str]:
@@ -357,14 +231,22 @@ def _has_members(daemon: DaemonProcess, expected: list[str]) -> bool:
     return alive_members(daemon.status()) == expected
 
 
-def _address(text: str) -> Address:
-    host, _, port = text.rpartition(":")
-    return Address(host.strip("[]"), int(port))
+def _is_final(status: JobStatus) -> bool:
+    return status.state.has_ended and not status.handing_over
 
 
-def _try_status(daemon: DaemonProcess) -> DaemonStatus | None:
+def _new_directory(path: Path) -> Path:
     try:
-        return daemon.send(calls.GetStatus())
-    except DaemonError:
-        # Not listening yet. The caller detects a process that has exited.
-        return None
+        path.mkdir(mode=0o700, parents=True)
+    except OSError as error:
+        raise _usage_error(f"the directory {path} cannot be created: {error.strerror}") from error
+    return path.absolute()
+
+
+def _ended_error(status: JobStatus, awaited: str) -> DaemonError:
+    summary = f"job {status.id} is {status.state} after {status.round} rounds, before {awaited}"
+    return DaemonError(f"{summary}: {status.reason}" if status.reason else summary)
+
+
+def _usage_error(message: str) -> DaemonError:
+    return DaemonError(message, exit_code=Exit.WRONG_USAGE)
