@@ -60,7 +60,10 @@ def parse_raw_settings(
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="greedwd",
-        description="The greedw daemon. Run one per machine to train a model across the machines.",
+        description=(
+            "The daemon of greedw, which trains one model on several unequal machines,\n"
+            "without a server. Each machine runs one, which greedw up starts."
+        ),
         epilog=_epilog(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
