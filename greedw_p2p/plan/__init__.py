@@ -5,5 +5,6 @@
 - ``shares``: agreed compute speeds, and the allocation of work units to nodes.
 - ``mode``, ``mode_choice``: the costs of the execution modes, and the choice of one.
 
-See docs/planner.md.
+The greedy tree, the shares by speed and their adaptation follow GreedW (Wang et al., 2024).
+See docs/planner.md and docs/greedw-and-dsana.md.
 """

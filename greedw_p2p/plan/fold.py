@@ -1,4 +1,8 @@
-"""The fold: apply a committed entry to the current view to derive the next view."""
+"""The fold: apply a committed entry to the current view to derive the next view.
+
+This is the adaptation of GreedW (Wang et al., 2024): each entry's measurements can change the
+tree and the shares of the next round.
+"""
 
 from typing import Final
 

@@ -1,5 +1,8 @@
 """Gradient layout: one flat vector, divided into buckets, stripes and chunks.
 
+Buckets split the parameters as in DSANA (Zhang et al., 2020), so that communication overlaps
+computation.
+
 All sizes are counted in float32 elements. An int64 occupies two elements, and a block of
 ``kernels.quantization`` or ``kernels.bfloat16`` occupies 16. No boundary splits them: bucket and
 stripe boundaries are multiples of ``ALIGNMENT``, and chunks are whole cache lines.

@@ -1,5 +1,7 @@
 """Work stealing: a straggler's unstarted units move to nodes that finish them sooner.
 
+This is the dynamic rescheduling of DSANA (Zhang et al., 2020).
+
 Shares are sized so that all nodes finish together. A node that slows down in the middle of a round
 would delay all others, because only the shares of later rounds adapt. The protocol:
 

@@ -1,5 +1,7 @@
 """Allocation of a round's work units to nodes so that all finish at the same time.
 
+These are the shares by speed of GreedW (Wang et al., 2024).
+
 A node's timing is the pair (fixed_ns, unit_ns): it needs fixed_ns + n x unit_ns for n units. The
 allocation uses the greedy highest-averages method, in which each unit goes to the node that would
 finish it first. Finish times grow with the number of units, so this minimizes the makespan exactly.

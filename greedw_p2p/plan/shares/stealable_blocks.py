@@ -1,5 +1,7 @@
 """Splitting of a share into blocks, so that other nodes can steal unstarted work.
 
+Blocks are the units of the dynamic rescheduling of DSANA (Zhang et al., 2020).
+
 Two costs limit how small a block can be. First, every block has a fixed compute overhead, and its
 gradients must be added to the earlier ones. Second, gradients are sent only while the last block is
 computed, so that block must last long enough to send them (unless the job sends its gradients only

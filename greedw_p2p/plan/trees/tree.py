@@ -1,5 +1,7 @@
 """Construction of the single greedy tree.
 
+This is the greedy tree over link costs of GreedW (Wang et al., 2024).
+
 The objective is lexicographic: (1) the bottleneck, which is the maximum of degree x cost over all
 nodes and of the cost of each slow pair in use; (2) the number of slow pairs in use, since they may
 share one link; (3) the latency from the center to the furthest node; (4) node ids. Unreachable
