@@ -219,7 +219,7 @@ def status(*, as_json: AsJson = False, directory: Directory = None) -> None:
             else (str(member.share), formatting.millis(member.compute_ms))
         )
         bandwidths = _format_bandwidth(node.up_mbit), _format_bandwidth(node.down_mbit)
-        table.add_row(name, _state(member), f"{node.slowdown:g} x", *bandwidths, *work)
+        table.add_row(name, _state(member), f"{round(node.slowdown, 2):g} x", *bandwidths, *work)
     make_console().print(table)
     if lab.spec.slow_all > 1:
         print_line(

@@ -14,9 +14,9 @@ from greedw_daemon.cluster.state_dir import clean_name
 from greedw_daemon.control import calls
 from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.emulation.conditions import Conditions, NodeConditions
-from greedw_daemon.harness.daemon_group import DaemonGroup
 from greedw_daemon.harness.lab import CONDITIONS_FILE, set_conditions
 from greedw_daemon.harness.lab_profile import validate_conditions
+from greedw_daemon.harness.local_daemons import LocalDaemons
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_p2p.errors import DaemonError, Exit
@@ -27,7 +27,7 @@ JOB_TIMEOUT_S: Final = 300.0
 """Timeout of a wait that involves a job. The first job also compiles its kernels."""
 
 
-class LocalCluster(DaemonGroup):
+class LocalCluster(LocalDaemons):
     """Named machines, each a ``greedwd`` process with its own state directory and port.
 
     Use ``formed`` in a ``with`` statement, which stops all processes at its end. A method raises

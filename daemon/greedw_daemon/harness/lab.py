@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from greedw_daemon.emulation.conditions import VARIABLE, Conditions, NodeConditions
-from greedw_daemon.harness.daemon_group import DaemonGroup
 from greedw_daemon.harness.lab_profile import LabProfile
+from greedw_daemon.harness.local_daemons import LocalDaemons
 from greedw_daemon.harness.namespace_network import NamespaceNetwork
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.system.cpu_group import CpuGroup
@@ -21,7 +21,7 @@ CONDITIONS_FILE: Final = "conditions"
 """Name of the conditions file in the cluster's directory."""
 
 
-def set_conditions(cluster: DaemonGroup, nodes: Mapping[str, NodeConditions]) -> Conditions:
+def set_conditions(cluster: LocalDaemons, nodes: Mapping[str, NodeConditions]) -> Conditions:
     """Set the emulated conditions of a cluster that has not started yet.
 
     Bandwidth limits apply to the traffic between daemons. Changes to the returned object take

@@ -63,7 +63,7 @@ SignalShield = Callable[[], contextlib.AbstractContextManager[object]]
 """Factory for a context manager that defers exceptions from signal handlers in a short block."""
 
 
-class DaemonGroup:
+class LocalDaemons:
     """A set of local daemons that are shut down together.
 
     Use it as a context manager. ``close`` is idempotent, and a second call completes an interrupted
