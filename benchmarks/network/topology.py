@@ -108,6 +108,8 @@ def load(name: str) -> Topology:
     )
     if profile.changes is not None:
         raise TopologyError(f"{name}: a topology has constant links; remove `changes`")
+    if profile.needs_own_throttling:
+        raise TopologyError(f"{name}: remove `straggles` and `between_sites_mbit`")
     if not 2 <= len(nodes) <= NODES_MAX:
         raise TopologyError(f"{name}: the count of nodes must be from 2 to {NODES_MAX}")
     return Topology(Path(name).stem, profile.about, nodes)

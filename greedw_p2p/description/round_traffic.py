@@ -1,13 +1,23 @@
 """The bytes that a job's rounds send, and the computation that overlaps with sending them."""
 
+from greedw_p2p.description.kinds import is_pagerank
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.description.spec import JobSpec
 
 
 def untouched_bytes(spec: JobSpec) -> int:
-    """Return ``ProgramFindings.untouched_bytes``. Unless it is 0, the job's chunks are sparse."""
+    """Return ``ProgramFindings.untouched_bytes``."""
     findings = None if spec.program is None else spec.program.findings
     return 0 if findings is None else findings.untouched_bytes
+
+
+def has_sparse_chunks(spec: JobSpec) -> bool:
+    """Return whether the job's chunks omit their zero cache lines.
+
+    A share touches only some rows of an embedding, and only a range of a graph's nodes.
+    """
+    trains_embedding = spec.text is not None and spec.text.touched > 0
+    return trains_embedding or is_pagerank(spec.kind) or untouched_bytes(spec) > 0
 
 
 def sent_bytes(spec: JobSpec) -> int:

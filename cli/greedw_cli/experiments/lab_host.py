@@ -215,7 +215,7 @@ def _serve(
     cluster: LocalCluster, spec: LabSpec, conditions: Conditions, kernel: KernelLab | None
 ) -> None:
     """Apply scheduled and requested changes of conditions until a signal arrives."""
-    changes = LinkChanges(spec.profile, conditions, time.monotonic())
+    changes = LinkChanges(spec.profile, conditions, time.monotonic(), spec.slow_all)
     while True:
         changes.poll(time.monotonic())
         if kernel is not None:

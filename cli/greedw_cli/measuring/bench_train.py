@@ -1,41 +1,41 @@
-"""The ``bench train`` command: an ablation of plans, shares, work stealing and overlap."""
+"""The ``bench train`` command: the comparisons of GreedW and DSANA, or any grid of settings."""
 
 # Only recent releases of typer have the successors of an option's ``min`` and ``max``.
 # pyright: reportDeprecated=false
 
 import os
 import platform
-import time
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from enum import StrEnum
-from functools import partial
-from itertools import groupby, product
+from itertools import product
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import typer
 
-from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line
 from greedw_cli.daemon import AsJson
-from greedw_cli.experiments.local_cluster import with_local_cluster
-from greedw_cli.measuring.bench import wait_until_measured
+from greedw_cli.measuring import train_suite
+from greedw_cli.measuring.bench_results import table_lines
 from greedw_cli.measuring.bench_runs import BenchProgress
-from greedw_cli.measuring.train_plots import draw
-from greedw_cli.measuring.train_results import RunSettings, TrainResultStore, Variant, result_lines
-from greedw_cli.measuring.train_runs import PLANS, SOLO, TrainBench
-from greedw_daemon.emulation.conditions import NodeConditions
-from greedw_daemon.harness.cluster import LocalCluster
-from greedw_daemon.harness.lab import common_slowdown, set_conditions
-from greedw_daemon.harness.lab_profile import PROFILES, load_profile
+from greedw_cli.measuring.train_fleets import FLEET_NAMES
+from greedw_cli.measuring.train_gains import RowTimes, check_same_losses, gain_tables, row_times
+from greedw_cli.measuring.train_labs import run_missing
+from greedw_cli.measuring.train_plots import PICTURE_FILE, gain_panels, grid_panels, picture
+from greedw_cli.measuring.train_results import (
+    SOLO,
+    RunSettings,
+    TrainResultStore,
+    result_lines,
+)
+from greedw_cli.measuring.train_runs import PLANS
+from greedw_cli.measuring.train_suite import ALONE, BenchRow, Contender
+from greedw_cli.measuring.train_workloads import WORKLOADS
 from greedw_daemon.system import proc_files
-from greedw_p2p.description.kinds import PAGERANK, training_kinds
 from greedw_p2p.description.mode import Shares
 from greedw_p2p.limits import MEMBERS_MAX
 
-_MODELS: Final = (*training_kinds(), PAGERANK)
-ChoiceT = TypeVar("ChoiceT")
+_DEFAULT_FLEET: Final = "unequal"
 
 
 class Switch(StrEnum):
@@ -48,35 +48,46 @@ class Switch(StrEnum):
 def _list_option(summary: str, names: Iterable[str]) -> typer.models.OptionInfo:
     """Return an option that takes a comma-separated subset of ``names``."""
     help_text = f"{summary}. One or more of: {', '.join(names)}."
-    option: typer.models.OptionInfo = typer.Option(metavar="A,B", help=help_text)
+    option: typer.models.OptionInfo = typer.Option(
+        metavar="A,B", help=help_text, show_default=False
+    )
     return option
 
 
 def train(
     *,
     models: Annotated[
-        str, _list_option("Models to train; model:PATH uses your own data", _MODELS)
-    ] = ",".join(_MODELS),
-    plans: Annotated[str, _list_option("All-reduce plans", PLANS)] = ",".join(PLANS),
-    shares: Annotated[
-        str, _list_option("How samples are distributed among the nodes", Shares)
-    ] = ",".join(Shares),
-    stealing: Annotated[
-        str, _list_option("Whether fast nodes take over samples from slow ones", Switch)
-    ] = ",".join(Switch),
-    division: Annotated[
-        str, _list_option("Whether sending gradients overlaps with computing them", Switch)
-    ] = ",".join(Switch),
+        str | None, _list_option("Models to train; model:PATH uses your own data", WORKLOADS)
+    ] = None,
     profiles: Annotated[
-        str, _list_option("Lab profiles, by name or file (see greedw lab up)", PROFILES)
-    ] = "heterogeneous-machines,changing-network",
+        str | None, _list_option("Fleets, by name or file (see greedw lab up)", FLEET_NAMES)
+    ] = None,
+    full: Annotated[
+        bool, typer.Option("--full", help="Run all comparisons, which takes about an hour.")
+    ] = False,
+    plans: Annotated[str | None, _list_option("All-reduce plans", PLANS)] = None,
+    shares: Annotated[
+        str | None, _list_option("How samples are distributed among the nodes", Shares)
+    ] = None,
+    stealing: Annotated[
+        str | None, _list_option("Whether fast nodes take over samples from slow ones", Switch)
+    ] = None,
+    division: Annotated[
+        str | None, _list_option("Whether sending gradients overlaps with computing them", Switch)
+    ] = None,
     nodes: Annotated[
         int,
         typer.Option("--nodes", "-n", min=2, max=MEMBERS_MAX, help="Number of emulated machines."),
-    ] = 4,
+    ] = 8,
     rounds: Annotated[
-        int, typer.Option(min=1, max=100_000, help="Maximum number of rounds per run.")
-    ] = 30,
+        int | None,
+        typer.Option(
+            min=1,
+            max=100_000,
+            show_default=False,
+            help="Maximum number of rounds per run. Default: depends on the model and the fleet.",
+        ),
+    ] = None,
     batch: Annotated[
         int | None,
         typer.Option(
@@ -104,7 +115,10 @@ def train(
             metavar="FACTOR",
             min=1,
             show_default=False,
-            help="Slow down all machines by this factor; see greedw lab up.",
+            help=(
+                "Make a machine of speed 1 this many times slower than this computer. Default: a "
+                "fixed time per sample."
+            ),
         ),
     ] = None,
     output: Annotated[
@@ -116,117 +130,80 @@ def train(
     ] = Path("bench-train"),
     as_json: AsJson = False,
 ) -> None:
-    """Compare plans and settings by repeating one training job on emulated machines.
+    """Compare greedw with a ring, a parameter server and one machine, on emulated fleets.
 
-    All runs of a model use the same seed and samples, so the loss after each round is the same and
-    only the time differs. Results are saved after each run, so an interrupted benchmark resumes
-    when you run the command again.
+    Without options, it repeats the comparisons of the GreedW and DSANA papers in about a quarter of
+    an hour. --models and --profiles choose other rows. --plans, --shares, --stealing and --division
+    run every combination of settings instead. All runs of a model have the same samples and losses.
+    An interrupted benchmark resumes when you run the command again.
     """
-    grid = product(
-        _parse_choices(profiles, None, "--profiles"),
-        _parse_choices(models, _MODELS, "--models"),
-        _parse_choices(plans, PLANS, "--plans"),
-        _parse_choices(shares, Shares, "--shares"),
-        _parse_choices(stealing, Switch, "--stealing"),
-        _parse_choices(division, Switch, "--division"),
-    )
-    all_variants = (
-        Variant(
-            profile,
-            model,
-            plan,
-            Shares(share),
-            stealing_switch == Switch.ON,
-            overlap_switch == Switch.ON,
-        )
-        for profile, model, plan, share, stealing_switch, overlap_switch in grid
-    )
-    variants = list(dict.fromkeys(_normalize_solo(variant) for variant in all_variants))
-    settings = RunSettings(nodes, rounds, batch, seed, target, slow_all)
+    grid = plans, shares, stealing, division
+    is_grid = any(option is not None for option in grid)
+    has_rows = models is not None or profiles is not None
+    if full and (is_grid or has_rows):
+        raise typer.BadParameter("it chooses its own rows and settings", param_hint="--full")
+    if is_grid:
+        variants = train_suite.variants_of(_rows(profiles, models), _contenders(*grid))
+    elif has_rows:
+        variants = train_suite.comparison(_rows(profiles, models))
+    else:
+        variants = train_suite.full_suite() if full else train_suite.default_suite()
+    variants = list(dict.fromkeys(variants))
+    settings = RunSettings(nodes, rounds, batch, seed, target, slow_all, paced=slow_all is None)
     results = TrainResultStore(output, settings, machine_info())
     with BenchProgress(make_console(stderr=True)) as progress:
-        _run_missing(results, settings, variants, progress)
-    draw(results.directory, [results.runs[variant] for variant in variants])
+        run_missing(results, settings, variants, progress)
+    runs = [results.runs[variant] for variant in variants]
+    check_same_losses(runs)
+    rows = row_times(runs)
+    note = f"{nodes} daemons on one computer. Speeds and links are emulated."
+    panels = grid_panels(runs) if is_grid else gain_panels(rows)
+    results.write(PICTURE_FILE, picture(panels, note).encode())
     if as_json:
-        print_json(results.as_object(variants))
+        print_json(results.as_object(variants) | {"gains": [row.as_object() for row in rows]})
         return
-    for line in result_lines([results.runs[variant] for variant in variants]):
-        print_line(line)
+    if is_grid or target is not None:
+        print_line("\n".join((*result_lines(runs), "")))
+    _print_gains(rows)
+    print_line(note)
+    print_line(f"All runs of a model have the same losses. Picture: {output / PICTURE_FILE}")
 
 
-def _run_missing(
-    results: TrainResultStore,
-    settings: RunSettings,
-    variants: Sequence[Variant],
-    progress: BenchProgress,
-) -> None:
-    """Run the variants that have no stored result, with one lab per profile."""
-    missing = [variant for variant in variants if variant not in results.runs]
-    missing.sort(key=lambda variant: (variant.profile, variant.plan == SOLO))
-    grid_progress = _GridProgress(progress, len(missing), settings.rounds)
-    names = [f"lab-{number}" for number in range(settings.nodes)]
-    for (profile, is_solo), group in groupby(missing, lambda v: (v.profile, v.plan == SOLO)):
-        nodes = load_profile(profile).conditions(names)
-        slow_all = settings.slow_all or common_slowdown(nodes)
-        slowed = {n: replace(node, slowdown=node.slowdown * slow_all) for n, node in nodes.items()}
-        if is_solo:
-            slowed = dict([min(slowed.items(), key=lambda item: item[1].slowdown)])
-        work = partial(_run_profile, results, settings, profile, slowed, list(group), grid_progress)
-        with_local_cluster(
-            list(slowed),
-            work,
-            logs_hint="Completed runs were saved. Run the command again to resume.",
-        )
+def _print_gains(rows: Sequence[RowTimes]) -> None:
+    for table in gain_tables(rows):
+        for line in (table.title, *table_lines(table.header, table.rows), ""):
+            print_line(line)
+    if rows:
+        print_line("Times are mean rounds. 2.00 x means that a rival needs twice greedw's time.")
 
 
-def _normalize_solo(variant: Variant) -> Variant:
-    """Reset the settings that do not affect a single-node run, so equivalent runs are equal."""
-    if variant.plan != SOLO:
-        return variant
-    return Variant(variant.profile, variant.model, SOLO, Shares.ADAPTIVE, False, True)
+def _rows(profiles: str | None, models: str | None) -> list[BenchRow]:
+    return train_suite.rows_of(
+        [_DEFAULT_FLEET] if profiles is None else _parse_choices(profiles, None, "--profiles"),
+        train_suite.MODELS if models is None else _parse_choices(models, WORKLOADS, "--models"),
+    )
 
 
-def _run_profile(
-    results: TrainResultStore,
-    settings: RunSettings,
-    profile: str,
-    nodes: dict[str, NodeConditions],
-    variants: Sequence[Variant],
-    grid_progress: "_GridProgress",
-    cluster: LocalCluster,
-) -> None:
-    grid_progress.progress.show(f"starting {formatting.plural(len(nodes), 'daemon')}: {profile}")
-    conditions = set_conditions(cluster, nodes)
-    cluster.start()
-    cluster.form("bench")
-    wait_until_measured(cluster)
-    bench = TrainBench(cluster, settings, load_profile(profile), conditions)
-    for variant in variants:
-        results.add(bench.run(variant, partial(grid_progress.update, str(variant))))
-        grid_progress.count_run()
+def _contenders(
+    plans: str | None, shares: str | None, stealing: str | None, division: str | None
+) -> list[Contender]:
+    """Return all combinations. An option that was not given has all its values."""
 
+    def choices(text: str | None, allowed: Iterable[str], option: str) -> list[str]:
+        return list(allowed) if text is None else _parse_choices(text, allowed, option)
 
-class _GridProgress:
-    """Displays the overall progress and the estimated remaining time."""
-
-    def __init__(self, progress: BenchProgress, runs: int, rounds: int) -> None:
-        self.progress = progress
-        self._runs = runs
-        self._rounds = rounds
-        self._completed = 0
-        self._start_s = time.monotonic()
-
-    def update(self, label: str, done: int) -> None:
-        """Report that ``done`` rounds of the current run are complete."""
-        fraction = (self._completed + done / self._rounds) / self._runs
-        elapsed_s = time.monotonic() - self._start_s
-        remaining = formatting.duration(elapsed_s * (1 - fraction) / fraction)
-        run = f"run {self._completed + 1} of {self._runs}"
-        self.progress.show(f"{run}, {remaining} left: {label}, round {done} of {self._rounds}")
-
-    def count_run(self) -> None:
-        """Count a completed run."""
-        self._completed += 1
+    grid = product(
+        choices(plans, PLANS, "--plans"),
+        choices(shares, Shares, "--shares"),
+        choices(stealing, Switch, "--stealing"),
+        choices(division, Switch, "--division"),
+    )
+    return [
+        ALONE
+        if plan == SOLO
+        else Contender(plan, Shares(share), steals == Switch.ON, overlaps == Switch.ON)
+        for plan, share, steals, overlaps in grid
+    ]
 
 
 def _parse_choices(text: str, allowed: Iterable[str] | None, option: str) -> list[str]:
@@ -236,7 +213,7 @@ def _parse_choices(text: str, allowed: Iterable[str] | None, option: str) -> lis
     unknown = [name for name in names if known and name.partition(":")[0] not in known]
     if unknown or not names:
         problem = f"unknown: {', '.join(unknown)}" if unknown else "no name given"
-        choices = ", ".join(known or PROFILES)
+        choices = ", ".join(known or FLEET_NAMES)
         raise typer.BadParameter(f"{problem}; choose from {choices}", param_hint=option)
     return names
 

@@ -1,49 +1,111 @@
-"""Plots of training runs. Requires matplotlib, which is not a dependency of greedw."""
+"""The picture of the training benchmark: a panel per workload and fleet, with a bar per run."""
 
-from collections.abc import Sequence
-from importlib import import_module
-from pathlib import Path
-from typing import Any, Final
+from collections.abc import Iterator, Sequence
+from html import escape
+from typing import Final, NamedTuple
 
-from greedw_cli.console import print_stderr
+from greedw_cli.measuring.train_gains import RowTimes, milliseconds
 from greedw_cli.measuring.train_results import TrainRun
+from greedw_cli.measuring.train_suite import ALONE, DEFAULT, RING, SERVER
 
-PLOT: Final = "results-{model}-{profile}.svg"
+PICTURE_FILE: Final = "results.svg"
+
+_NAMES: Final = {DEFAULT: "greedw", RING: "ring", SERVER: "parameter server", ALONE: "best alone"}
+_TITLE: Final = "Mean time of a round (shorter is better)"
+_MARGIN: Final = 16
+_HEADER: Final = 52
+_COLUMNS: Final = 2
+_CHARACTER_WIDTH: Final = 7
+_LONGEST_BAR: Final = 170
+_VALUE_WIDTH: Final = 125
+_BAR_PITCH: Final = 19
+_HEADING_HEIGHT: Final = 24
+# The background is opaque, because a page's theme can differ from the browser's color scheme.
+_STYLE: Final = """
+text { font: 12px system-ui, Helvetica, Arial, sans-serif; fill: #1f2328 }
+.heading { font-size: 14px; font-weight: 600 }
+.note { fill: #59636e }
+text.own { font-weight: 600 }
+.page { fill: #ffffff }
+rect.other { fill: #8c959f }
+rect.own { fill: #218bff }
+@media (prefers-color-scheme: dark) {
+  text { fill: #f0f6fc }
+  .note { fill: #9198a1 }
+  .page { fill: #0d1117 }
+}
+"""
 
 
-def draw(directory: Path, runs: Sequence[TrainRun]) -> None:
-    """Write one plot per model and profile, or print a notice if matplotlib is missing."""
-    try:
-        matplotlib: Any = import_module("matplotlib")
-        matplotlib.use("Agg")
-        plt: Any = import_module("matplotlib.pyplot")
-    except ImportError:
-        print_stderr(
-            "Plots require matplotlib. Run pip install matplotlib, then run this command again."
+class BarPanel(NamedTuple):
+    """Round times by label. The first is highlighted, and the others are relative to it."""
+
+    heading: str
+    bars: dict[str, float]
+
+
+def gain_panels(rows: Sequence[RowTimes]) -> list[BarPanel]:
+    """Return a panel for each row in which greedw has a rival."""
+    panels = (
+        BarPanel(
+            f"{times.row.model}, {times.row.profile}",
+            {name: times.round_ms[one] for one, name in _NAMES.items() if one in times.round_ms},
         )
-        return
-    for model, profile in dict.fromkeys((run.variant.model, run.variant.profile) for run in runs):
-        chosen = [
-            run for run in runs if (run.variant.model, run.variant.profile) == (model, profile)
-        ]
-        name = PLOT.format(model=Path(model).name.replace(":", "-"), profile=Path(profile).name)
-        _draw_one(plt, f"{model}, {profile}", chosen, directory / name)
+        for times in rows
+    )
+    return sorted((panel for panel in panels if len(panel.bars) > 1), key=lambda p: -len(p.bars))
 
 
-def _draw_one(plt: Any, title: str, runs: Sequence[TrainRun], target: Path) -> None:  # noqa: ANN401
-    """Plot accuracy over time, each node's idle fraction, and the time of each round."""
-    figure, (scores, idle, times) = plt.subplots(1, 3, figsize=(15, 5), layout="constrained")
-    width = 0.8 / len(runs)
-    for number, run in enumerate(runs):
-        label = run.variant.label
-        scores.plot(*zip(*run.accuracy, strict=True) if run.accuracy else ((), ()), label=label)
-        positions = [position + number * width for position in range(len(run.idle))]
-        idle.bar(positions, [100 * fraction for fraction in run.idle.values()], width)
-        times.plot(run.round_ms)
-    scores.set(title=title, xlabel="seconds", ylabel="accuracy")
-    idle.set(title="idle time of each node", ylabel="%")
-    idle.set_xticks(range(len(runs[0].idle)), list(runs[0].idle))
-    times.set(title="time of each round", xlabel="round", ylabel="ms", ylim=(0, None))
-    figure.legend(loc="outside lower center", ncols=4)
-    figure.savefig(target)
-    plt.close(figure)
+def grid_panels(runs: Sequence[TrainRun]) -> list[BarPanel]:
+    """Return a panel for each workload and fleet, with the fastest run first."""
+    bars: dict[str, dict[str, float]] = {}
+    for run in sorted(runs, key=lambda run: run.round_ms_mean):
+        variant = run.variant
+        bars.setdefault(f"{variant.model}, {variant.profile}", {})[variant.label] = (
+            run.round_ms_mean
+        )
+    return [BarPanel(heading, bars[heading]) for heading in sorted(bars)]
+
+
+def picture(panels: Sequence[BarPanel], note: str) -> str:
+    """Return an SVG document."""
+    label_width = _CHARACTER_WIDTH * max(len(label) for panel in panels for label in panel.bars)
+    panel_width = label_width + _LONGEST_BAR + _VALUE_WIDTH
+    body: list[str] = []
+    y = _HEADER
+    for first in range(0, len(panels), _COLUMNS):
+        side_by_side = panels[first : first + _COLUMNS]
+        for column, panel in enumerate(side_by_side):
+            body += _panel_lines(panel, _MARGIN + column * panel_width, y, label_width)
+        y += _HEADING_HEIGHT + _BAR_PITCH * max(len(panel.bars) for panel in side_by_side) + 8
+    width, height = _COLUMNS * panel_width + _MARGIN, y + 4
+    size = f'width="{width}" height="{height}"'
+    lines = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" {size} viewBox="0 0 {width} {height}">',
+        f"<title>{_TITLE}</title>",
+        f"<style>{_STYLE}</style>",
+        f'<rect class="page" {size} rx="6"/>',
+        _text(_MARGIN, 24, "heading", _TITLE),
+        _text(_MARGIN, 41, "note", note),
+        *body,
+        "</svg>\n",
+    )
+    return "\n".join(lines)
+
+
+def _panel_lines(panel: BarPanel, x: int, y: int, label_width: int) -> Iterator[str]:
+    yield _text(x, y + 16, "heading", panel.heading)
+    first_ms, longest_ms = next(iter(panel.bars.values())), max(panel.bars.values())
+    for number, (label, round_ms) in enumerate(panel.bars.items()):
+        top, left = y + _HEADING_HEIGHT + number * _BAR_PITCH, x + label_width
+        width = round(_LONGEST_BAR * round_ms / longest_ms)
+        style, value = "own", milliseconds(round_ms)
+        if number:
+            style, value = "other", f"{value} ({round_ms / first_ms:.2f} x)"
+        yield _text(x, top + 11, style, label)
+        yield f'<rect class="{style}" x="{left}" y="{top}" width="{width}" height="14"/>'
+        yield _text(left + width + 6, top + 11, style, value)
+
+
+def _text(x: int, y: int, style: str, content: str) -> str:
+    return f'<text class="{style}" x="{x}" y="{y}">{escape(content)}</text>'

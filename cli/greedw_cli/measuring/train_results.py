@@ -19,8 +19,11 @@ SCHEMA: Final = 1
 JSON_FILE: Final = "results.json"
 CSV_FILE: Final = "results.csv"
 
+GREEDW: Final = "greedw"
+SOLO: Final = "alone"
+
 SETTLING_ROUNDS: Final = 2
-"""Initial rounds excluded from the idle time, while shares adapt to the first measurements."""
+"""Initial rounds excluded from the mean round and the idle time. They open the connections."""
 
 _HEADER: Final = (
     "model", "profile", "plan", "shares", "stealing", "division",
@@ -31,7 +34,8 @@ _HEADER: Final = (
 class Variant(msgspec.Struct, frozen=True, order=True):
     """One combination of lab profile, model, plan and settings in the benchmark grid.
 
-    ``division`` is whether sending gradients overlaps with computing them.
+    ``division`` is whether sending gradients overlaps with computing them. With ``standby``, the
+    planner may leave machines out, as it does without ``--together``.
     """
 
     profile: str
@@ -40,6 +44,7 @@ class Variant(msgspec.Struct, frozen=True, order=True):
     shares: Shares
     stealing: bool
     division: bool
+    standby: bool = False
 
     def __str__(self) -> str:
         """Return the label for the progress line."""
@@ -50,27 +55,34 @@ class Variant(msgspec.Struct, frozen=True, order=True):
         """A label for the plan and the settings."""
         stealing = ", stealing" if self.stealing else ""
         division = "" if self.division else ", undivided"
-        return f"{self.plan}, {self.shares} shares{stealing}{division}"
+        standby = ", standby" if self.standby else ""
+        return f"{self.plan}, {self.shares} shares{stealing}{division}{standby}"
 
 
 class RunSettings(msgspec.Struct, frozen=True):
-    """Settings that all runs in a results directory share, so that they are comparable."""
+    """Settings that all runs in a results directory share, so that they are comparable.
+
+    None stands for the value of each workload and fleet. ``paced`` is false in directories of
+    releases before 0.9.0, whose machines had a fraction of the host's speed.
+    """
 
     nodes: int
-    rounds: int
+    rounds: int | None
     batch: int | None
     seed: int
     target: float | None
     slow_all: float | None
+    paced: bool = False
 
 
 class TrainRun(msgspec.Struct, frozen=True):
     """The measurements of one run.
 
-    ``round_ms`` holds each round's time on its slowest node. ``idle`` is the fraction of the time
+    ``round_ms`` holds the time from each commit to the next. ``idle`` is the fraction of the time
     that each node was idle while others still worked: 1 - (its busy time) / (the longest busy time
     of any node), averaged over the rounds. ``accuracy`` holds (seconds since the start, accuracy)
-    pairs. ``time_to_target_s`` is None if there was no target or it was not reached.
+    pairs. ``time_to_target_s`` is None if there was no target or it was not reached. ``ideal_ms``
+    is the mean ideal round, if it is known.
     """
 
     variant: Variant
@@ -80,6 +92,12 @@ class TrainRun(msgspec.Struct, frozen=True):
     losses: tuple[float, ...]
     accuracy: tuple[tuple[float, float], ...]
     time_to_target_s: float | None
+    ideal_ms: float | None = None
+
+    @property
+    def round_ms_mean(self) -> float:
+        """The mean round after the settling ones, with all pauses, stragglers and retries."""
+        return mean(self.round_ms[SETTLING_ROUNDS:] or self.round_ms)
 
     @property
     def round_ms_median(self) -> float:
@@ -89,7 +107,7 @@ class TrainRun(msgspec.Struct, frozen=True):
     @property
     def idle_mean(self) -> float:
         """The idle fraction, averaged over the nodes."""
-        return mean(self.idle.values())
+        return mean(self.idle.values() or [0.0])
 
     def as_object(self) -> dict[str, Any]:
         """Return the run as ``--json`` prints it."""
@@ -100,10 +118,13 @@ class TrainRun(msgspec.Struct, frozen=True):
             "shares": variant.shares.value,
             "stealing": variant.stealing,
             "division": variant.division,
+            "standby": variant.standby,
             "profile": variant.profile,
             "nodes": len(self.idle),
             "rounds": len(self.round_ms),
             "round_ms_median": self.round_ms_median,
+            "round_ms_mean": self.round_ms_mean,
+            "ideal_ms": self.ideal_ms,
             "time_to_target_s": self.time_to_target_s,
             "idle": self.idle,
             "bytes_per_round": self.bytes_per_round,
@@ -165,15 +186,16 @@ class TrainResultStore:
         """Add a run and rewrite the JSON and CSV files."""
         self.runs[run.variant] = run
         stored = _StoredResults(SCHEMA, self._settings, self._machine, tuple(self.runs.values()))
-        self._write(JSON_FILE, msgspec.json.format(msgspec.json.encode(stored)))
-        self._write(CSV_FILE, as_csv(self.runs.values()).encode())
+        self.write(JSON_FILE, msgspec.json.format(msgspec.json.encode(stored)))
+        self.write(CSV_FILE, as_csv(self.runs.values()).encode())
 
     def as_object(self, variants: Iterable[Variant]) -> dict[str, Any]:
         """Return the object that ``--json`` prints."""
         runs = [self.runs[variant].as_object() for variant in variants]
         return {"schema": SCHEMA, "machine": self._machine, "runs": runs}
 
-    def _write(self, name: str, data: bytes) -> None:
+    def write(self, name: str, data: bytes) -> None:
+        """Replace a file of the directory atomically."""
         new = self.directory / f"{name}.new"
         new.write_bytes(data)
         new.replace(self.directory / name)
@@ -208,7 +230,7 @@ def _row(run: TrainRun) -> tuple[str, ...]:
         variant.shares.value,
         "on" if variant.stealing else "off",
         "on" if variant.division else "off",
-        formatting.millis(run.round_ms_median),
+        formatting.millis(run.round_ms_mean),
         f"{100 * run.idle_mean:.0f} %",
         formatting.size(run.bytes_per_round),
         "-" if target_s is None else f"{target_s:.1f} s",

@@ -53,6 +53,9 @@ MEASUREMENT_LOCK_POLL_S: Final = 0.005
 A measurement takes less than a second, but the process that holds the lock may be stopped.
 """
 
+STRAGGLER_SLOWDOWN: Final = 4
+"""The factor by which a machine computes more slowly in a round in which it straggles."""
+
 _NAME_BYTES: Final = 64
 _WORDS: Final = 24
 """8-byte words per node: eight for the name, followed by the fields."""
@@ -70,6 +73,11 @@ class _Field(IntEnum):
     APPLY_NS = 16
     ROUND_JOB = 17
     ROUND_NS = 18
+    STRAGGLES = 19
+    SITE = 20
+    SITE_UP = 21
+    SITE_BUCKET_FULL_NS = 22
+    PACE_NS = 23
 
 
 def job_hash(job: str) -> int:
@@ -85,6 +93,21 @@ class NodeConditions:
     down_mbit: float = 0.0
     slowdown: float = 1.0
     """The factor by which the node's workers compute more slowly than the host."""
+
+    straggles: float = 0.0
+    """The fraction of rounds in which the node is ``STRAGGLER_SLOWDOWN`` times slower."""
+
+    site: int = 0
+    """The position of the first node of this node's site."""
+
+    site_mbit: float = 0.0
+    """The bandwidth that the nodes of the site share for sending to other sites."""
+
+
+def is_straggling(name: str, node: NodeConditions, round_number: int) -> bool:
+    """Return whether a node straggles in a round. Every job meets the same stragglers."""
+    draw = xxhash.xxh3_64_intdigest(f"{name} {round_number}".encode()) % PERMILLE
+    return draw < node.straggles * PERMILLE
 
 
 class Conditions:
@@ -111,6 +134,9 @@ class Conditions:
             self._memory[start : start + _NAME_BYTES].rstrip(b"\0").decode()
             for start in range(0, size, _WORDS * 8)
         ]
+        self.names: Final = tuple(names)
+        """The node names, in file order."""
+
         self._node_indices = {name: number for number, name in enumerate(names)}
 
     @classmethod
@@ -123,22 +149,38 @@ class Conditions:
             conditions.set(name, node)
         return conditions
 
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The node names, in file order."""
-        return tuple(self._node_indices)
-
     def of(self, name: str) -> NodeConditions:
         """Return a node's current conditions."""
-        up, down = self._word(name, _Field.UP), self._word(name, _Field.DOWN)
-        slowdown = self._word(name, _Field.SLOWDOWN)
-        return NodeConditions(up / MBIT, down / MBIT, slowdown / PERMILLE)
+        return NodeConditions(
+            up_mbit=self._word(name, _Field.UP) / MBIT,
+            down_mbit=self._word(name, _Field.DOWN) / MBIT,
+            slowdown=self._word(name, _Field.SLOWDOWN) / PERMILLE,
+            straggles=self._word(name, _Field.STRAGGLES) / PERMILLE,
+            site=self._word(name, _Field.SITE),
+            site_mbit=self._word(name, _Field.SITE_UP) / MBIT,
+        )
 
     def set(self, name: str, node: NodeConditions) -> None:
         """Set a node's conditions; they take effect immediately."""
         self._set_word(name, _Field.UP, round(node.up_mbit * MBIT))
         self._set_word(name, _Field.DOWN, round(node.down_mbit * MBIT))
         self._set_word(name, _Field.SLOWDOWN, round(node.slowdown * PERMILLE))
+        self._set_word(name, _Field.STRAGGLES, round(node.straggles * PERMILLE))
+        self._set_word(name, _Field.SITE, node.site)
+        self._set_word(name, _Field.SITE_UP, round(node.site_mbit * MBIT))
+
+    @property
+    def pace_ns(self) -> int:
+        """The time per work unit of a whole round at a slowdown of 1; 0 for the host's own time.
+
+        With a pace, the emulated machines do not depend on the host's speed, nor on the noise in
+        each job's timing.
+        """
+        return self._word(self.names[0], _Field.PACE_NS)
+
+    def set_pace(self, pace_ns: int) -> None:
+        """Set the pace of the jobs that load from now on."""
+        self._set_word(self.names[0], _Field.PACE_NS, pace_ns)
 
     def set_cost(self, name: str, job: int, cost: JobCost) -> None:
         """Store a node's measurement of a job's cost."""
@@ -176,11 +218,11 @@ class Conditions:
 
     def piece_bytes(self, source: str, target: str) -> int:
         """Return the piece size for sending from ``source`` to ``target``; 0 if unlimited."""
-        rates = self._word(source, _Field.UP), self._word(target, _Field.DOWN)
+        rates = [self._word(name, rate) for name, rate, _ in self._buckets(source, target)]
         return min((_piece_bytes(rate) for rate in rates if rate), default=0)
 
     def take(self, source: str, target: str, nbytes: int, now_ns: int) -> int | None:
-        """Take a piece's tokens from the sender's and the receiver's bucket; return its send time.
+        """Take a piece's tokens from each bucket on its path, and return its send time.
 
         Return None if another process holds the lock of the token buckets. This call does not
         block, because the lock holder may be stopped (SIGSTOP).
@@ -190,10 +232,8 @@ class Conditions:
         except BlockingIOError:
             return None
         try:
-            return max(
-                self._take(source, _Field.UP, _Field.UP_BUCKET_FULL_NS, nbytes, now_ns),
-                self._take(target, _Field.DOWN, _Field.DOWN_BUCKET_FULL_NS, nbytes, now_ns),
-            )
+            buckets = self._buckets(source, target)
+            return max(self._take(*bucket, nbytes, now_ns) for bucket in buckets)
         finally:
             fcntl.flock(self._file, fcntl.LOCK_UN)
 
@@ -217,6 +257,17 @@ class Conditions:
         except BlockingIOError:
             return False
         return True
+
+    def _buckets(self, source: str, target: str) -> list[tuple[str, _Field, _Field]]:
+        """Return the node, the rate and the state of each token bucket on a path."""
+        buckets = [
+            (source, _Field.UP, _Field.UP_BUCKET_FULL_NS),
+            (target, _Field.DOWN, _Field.DOWN_BUCKET_FULL_NS),
+        ]
+        site = self._word(source, _Field.SITE)
+        if site != self._word(target, _Field.SITE):
+            buckets.append((self.names[site], _Field.SITE_UP, _Field.SITE_BUCKET_FULL_NS))
+        return buckets
 
     def _take(self, name: str, rate: _Field, state: _Field, nbytes: int, now_ns: int) -> int:
         bytes_per_s = self._word(name, rate)
@@ -246,6 +297,11 @@ class LabNodeContext:
     def slowdown(self) -> float:
         """The node's current compute slowdown factor."""
         return self.conditions.of(self.node).slowdown
+
+    def straggler_slowdown(self, round_number: int) -> int:
+        """Return the node's further slowdown in a round."""
+        node = self.conditions.of(self.node)
+        return STRAGGLER_SLOWDOWN if is_straggling(self.node, node, round_number) else 1
 
 
 @cache

@@ -35,6 +35,8 @@ class CpuSlowdown:
         """Start throttling the calling thread for the given lab node."""
         self._lab_node = lab_node
         self._job = 0
+        self._round_units = 0
+        self._straggler_slowdown = 1
         self._last_cpu_ns = time.thread_time_ns()
         self._sleep_debt_ns = 0.0
         self._expected_ns = 0.0
@@ -43,29 +45,42 @@ class CpuSlowdown:
         self._overrun_ratio = 1.0
         """The ratio of actual to expected CPU time of the last samples, at least 1."""
 
-    def load(self, job: str, cost: JobCost | None) -> None:
+    def load(self, job: str, cost: JobCost | None, round_units: int = 0) -> None:
         """Switch to a job and share its measured cost with the other nodes of the lab.
 
         If no node has measured the cost, delays are based on the actual CPU time.
         """
         self._job = job_hash(job)
+        self._round_units = round_units
         if cost is not None:
             self._lab_node.conditions.set_cost(self._lab_node.node, self._job, cost)
 
     def _cost(self) -> JobCost:
         return self._lab_node.conditions.cost_of(self._job)
 
+    def _factor(self) -> float:
+        """Return the time of the current work on the emulated machine, relative to the host."""
+        factor = self._lab_node.slowdown * self._straggler_slowdown
+        paced_ns = self._lab_node.conditions.pace_ns * self._round_units
+        if not paced_ns:
+            return factor
+        cost = self._cost()
+        host_ns = cost.duration_ns(self._round_units) + cost.apply_ns
+        return max(factor * paced_ns / host_ns, 1.0) if host_ns else factor
+
     def begin(self) -> None:
         """Start a piece of work; the thread's earlier CPU time is not counted."""
+        self._straggler_slowdown = 1
         self._sleep_debt_ns = max(self._sleep_debt_ns, -OVERSLEEP_NS_MAX)
         self._last_cpu_ns = time.thread_time_ns()
 
-    def begin_samples(self, samples: int) -> None:
+    def begin_samples(self, samples: int, round_number: int = 0) -> None:
         """Start computing ``samples`` samples; call ``end_samples`` at the end unless canceled."""
         cost = self._cost()
         self._expected_ns = cost.duration_ns(samples) if cost.sample_ns else 0
         self._delayed_work_ns, self._samples_cpu_ns = 0.0, 0
         self.begin()
+        self._straggler_slowdown = self._lab_node.straggler_slowdown(round_number)
 
     def delay(self) -> None:
         """Sleep for the extra time that the slower machine needs for the latest work."""
@@ -104,7 +119,7 @@ class CpuSlowdown:
 
     def _sleep_for_work(self, work_ns: float) -> None:
         """Sleep for the extra time that ``work_ns`` of work takes on the slower machine."""
-        self._sleep_debt_ns += work_ns * (self._lab_node.slowdown - 1)
+        self._sleep_debt_ns += work_ns * (self._factor() - 1)
         if self._sleep_debt_ns >= SLEEP_NS_MIN:
             started_ns = time.monotonic_ns()
             time.sleep(self._sleep_debt_ns / 1e9)

@@ -32,7 +32,7 @@ def with_slowdown(
     ``cost`` is the job's cost as measured on this node, or None if it was not measured.
     """
     slowdown = CpuSlowdown(lab_node)
-    slowdown.load(spec.id, cost)
+    slowdown.load(spec.id, cost, spec.round_samples)
     return SlowReplica(replica, slowdown, spec)
 
 
@@ -105,7 +105,7 @@ class SlowReplica:
             self._slowdown.delay_compute()
             ready(bucket)
 
-        self._slowdown.begin_samples(count)
+        self._slowdown.begin_samples(count, round_number)
         metrics = self._replica.compute(
             round_number, start, count, gradient=gradient, ready=delayed_ready
         )
@@ -121,7 +121,7 @@ class SlowReplica:
     def train(self, round_number: int) -> MetricSums:
         """Compute and apply a whole round."""
         start, stop = self._spec.batch_range(round_number)
-        self._slowdown.begin_samples(stop - start)
+        self._slowdown.begin_samples(stop - start, round_number)
         metrics = self._replica.train(round_number)
         self._slowdown.end_samples()
         if metrics.is_usable:

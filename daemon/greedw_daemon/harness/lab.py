@@ -45,10 +45,13 @@ def common_slowdown(nodes: Mapping[str, NodeConditions]) -> float:
 
 
 class LinkChanges:
-    """Resamples a lab's link bandwidths on the schedule in its profile."""
+    """Resamples a lab's bandwidths and speeds on the schedule in its profile."""
 
-    def __init__(self, profile: LabProfile, conditions: Conditions, now_s: float) -> None:
-        """Start the schedule and apply the first sample."""
+    def __init__(
+        self, profile: LabProfile, conditions: Conditions, now_s: float, slow_all: float = 1.0
+    ) -> None:
+        """Start the schedule and apply the first sample. ``slow_all`` multiplies its slowdowns."""
+        self._slow_all = slow_all
         self._profile = profile
         self._conditions = conditions
         self._start_s = now_s
@@ -68,7 +71,8 @@ class LinkChanges:
     def _resample(self) -> None:
         if self._profile.changes is not None:
             nodes = {name: self._conditions.of(name) for name in self._conditions.names}
-            for name, node in self._profile.resampled(nodes, self._sample_index).items():
+            drawn = self._profile.resampled(nodes, self._sample_index, self._slow_all)
+            for name, node in drawn.items():
                 self._conditions.set(name, node)
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from greedw_daemon.data_plane.attempt_spec import AttemptSpec, StripeSpec
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.worker.calibration import FixedCost
-from greedw_p2p.description.round_traffic import untouched_bytes
+from greedw_p2p.description.round_traffic import has_sparse_chunks
 from greedw_p2p.executor.events import AddOwnMetrics, SegmentEnded
 from greedw_p2p.executor.shares import ShareMetrics
 from greedw_p2p.ids import MemberId, NodeId
@@ -139,7 +139,7 @@ def build_attempt_spec(attempt: BeginAttempt, me: MemberId, gradient: BucketLayo
         divisor=attempt.stop - attempt.start,
         total_units=attempt.stop - attempt.start,
         participants=attempt.participants,
-        is_sparse=untouched_bytes(attempt.spec) > 0,
+        is_sparse=has_sparse_chunks(attempt.spec),
     )
 
 

@@ -424,9 +424,9 @@ def _step_time(spec: JobSpec, cost: Calibration, load_ns: int, check_ns: int) ->
     step_ns = measured_ns = max(int(cost.duration_ns(samples) + cost.apply_ns), 1)
     if (lab_node := current_lab_node()) is not None:
         rounds = job_hash(f"{spec.id} {samples}")
-        step_ns = int(
-            lab_node.slowdown * lab_node.conditions.round_ns(lab_node.node, rounds, measured_ns)
-        )
+        host_ns = lab_node.conditions.round_ns(lab_node.node, rounds, measured_ns)
+        paced_ns = lab_node.conditions.pace_ns * samples
+        step_ns = int(lab_node.slowdown * (paced_ns or host_ns))
     solo_us = 0 if lab_node else int(cost.solo_ns / 1_000)  # a lab has equal delays in all modes
     timing = step_time(cost, samples, step_ns // 1_000)
     return msgspec.structs.replace(
