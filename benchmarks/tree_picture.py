@@ -1,4 +1,4 @@
-"""Draw the planner's greedy tree and shares for eight unequal machines, as SVG.
+"""Draw the planner's greedy tree and shares for the lab's profile ``unequal``, as SVG.
 
     python benchmarks/tree_picture.py > docs/tree.svg
 
@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from greedw_daemon.emulation.conditions import MBIT, NodeConditions
+from greedw_daemon.harness.lab_profile import PROFILES
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import Incarnation, NodeId
@@ -21,13 +22,8 @@ from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.view import RoundReport, ViewDelta, Workload
 
-_PAIRS: Final = (1.0, 400), (0.75, 200), (0.5, 100), (0.25, 50)
-"""The speed and the bandwidth in Mbit/s of each pair of machines."""
-
-MACHINES: Final = {
-    NodeId(f"{number:032x}"): NodeConditions(mbit, mbit, 1 / speed)
-    for number, (speed, mbit) in enumerate(sorted(2 * _PAIRS, reverse=True))
-}
+_NODES: Final = [NodeId(f"{number:032x}") for number in range(8)]
+MACHINES: Final = {NodeId(id_): one for id_, one in PROFILES["unequal"].conditions(_NODES).items()}
 BATCH: Final = 200
 GRADIENT_BYTES: Final = 6_650_000
 """The gradient of Mnist-CNN."""
