@@ -53,8 +53,9 @@ class LocalCluster(LocalDaemons):
                 raise _usage_error(f"{name!r} is no name for a machine; use letters and digits")
         if directory is not None:
             directory = _new_directory(Path(directory))
+        cluster = cls(names, directory=directory)
         with ExitStack() as on_failure:
-            cluster = on_failure.enter_context(cls(names, directory=directory))
+            on_failure.enter_context(cluster)
             set_conditions(cluster, dict.fromkeys(names, NodeConditions()))
             cluster.start(*members)
             cluster.form(names=members)
@@ -118,11 +119,11 @@ class LocalCluster(LocalDaemons):
 
     def set_link(self, name: str, *, mbit: float) -> None:
         """Limit a machine's upload and its download to ``mbit`` Mbit/s; 0 removes the limit."""
-        self._change_conditions(name, up_mbit=mbit, down_mbit=mbit)
+        self._set_conditions(name, replace(self._conditions_of(name), up_mbit=mbit, down_mbit=mbit))
 
     def set_slowdown(self, name: str, factor: float) -> None:
         """Make a machine compute ``factor`` times as slowly as this computer."""
-        self._change_conditions(name, slowdown=factor)
+        self._set_conditions(name, replace(self._conditions_of(name), slowdown=factor))
 
     def wait_for_members(self, names: Iterable[str], timeout_s: float = MEMBERS_TIMEOUT_S) -> None:
         """Wait until each named daemon reports exactly the named daemons as alive."""
@@ -213,13 +214,15 @@ class LocalCluster(LocalDaemons):
     def _conditions(self) -> Conditions:
         return Conditions(self.directory / CONDITIONS_FILE)
 
-    def _change_conditions(self, name: str, **changes: float) -> None:
-        before = self._conditions.of(self._daemon(name).name)
+    def _conditions_of(self, name: str) -> NodeConditions:
+        return self._conditions.of(self._daemon(name).name)
+
+    def _set_conditions(self, name: str, node: NodeConditions) -> None:
         try:
-            after = validate_conditions(replace(before, **changes))
+            validate_conditions(node)
         except ValueError as error:
             raise _usage_error(f"{name}: {error}") from error
-        self._conditions.set(name, after)
+        self._conditions.set(name, node)
 
 
 def alive_members(status: Mapping[str, Any]) -> list[str]:
