@@ -13,6 +13,7 @@ import pytest
 from greedw_daemon.emulation import conditions as module
 from greedw_daemon.emulation.conditions import Conditions, LabNodeContext, NodeConditions
 from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
+from greedw_daemon.harness.lab_profile import PROFILES
 from greedw_p2p.errors import DaemonError
 
 from .conftest import Clock
@@ -111,3 +112,18 @@ def test_work_is_slowed_down_by_the_configured_factor(path: Path, clock: Clock) 
     assert work(slowdown, clock, 20_000_000) == pytest.approx(3)
     conditions.set("a", NodeConditions())
     assert work(slowdown, clock, 5_000_000) == 1
+
+
+def test_nodes_of_a_site_share_its_link_to_the_other_site(tmp_path: Path) -> None:
+    nodes = PROFILES["two-sites"].conditions(["a1", "b1", "a2", "b2"])
+    conditions = Conditions.create(tmp_path / "conditions", nodes)
+
+    def seconds(*paths: tuple[str, str]) -> float:
+        start_ns = next(starts_ns)
+        sent_ns = [conditions.take(*path, 7_500, start_ns) for _ in range(1_000) for path in paths]
+        return (max(sent_ns) - start_ns) / 1e9
+
+    starts_ns = iter(range(10**12, 10**13, 10**12))
+    assert seconds(("a1", "a2")) == pytest.approx(60 / 400, abs=0.01)
+    assert seconds(("a1", "b1"), ("a2", "b2")) == pytest.approx(2, abs=0.01)
+    assert seconds(("a1", "b1"), ("b2", "a2")) == pytest.approx(1, abs=0.01)

@@ -106,3 +106,29 @@ def test_all_nodes_report_the_first_measured_round_time(tmp_path: Path) -> None:
     conditions = Conditions.create(tmp_path / "conditions", nodes)
     asked = ("b", 1, 50), ("a", 1, 30), ("a", 2, 70), ("b", 2, 90)
     assert [conditions.round_ns(*each) for each in asked] == [50, 50, 70, 70]
+
+
+@pytest.mark.parametrize("host_ms", [1, 3])
+def test_pace_makes_a_round_independent_of_the_host(
+    lab_node: LabNodeContext, clock: Clock, host_ms: int
+) -> None:
+    lab_node.conditions.set_pace(20 * MS)
+    slowdown = CpuSlowdown(lab_node)
+    slowdown.load("job", JobCost(host_ms * MS), round_units=40)
+    assert compute(slowdown, clock, 8, 8 * host_ms * MS) == pytest.approx(10 * 8 * 20, abs=1)
+
+
+def test_straggler_is_four_times_slower_in_its_fraction_of_the_rounds(
+    lab_node: LabNodeContext, clock: Clock
+) -> None:
+    lab_node.conditions.set("a", NodeConditions(slowdown=10, straggles=0.25))
+    slowdown = CpuSlowdown(lab_node)
+    times_ms = []
+    for round_number in range(400):
+        began_ns = clock.monotonic_ns()
+        slowdown.begin_samples(1, round_number)
+        clock.worked_ns += MS
+        slowdown.end_samples()
+        times_ms.append(round((clock.monotonic_ns() - began_ns) / MS))
+    assert set(times_ms) == {10, 40}
+    assert 80 < times_ms.count(40) < 120

@@ -1,6 +1,7 @@
 """``greedw bench train`` on real daemons: all runs have equal losses, and none is repeated."""
 
 import json
+import re
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -45,3 +46,21 @@ def test_runs_have_equal_losses_and_are_cached(start_greedw: Start, tmp_path: Pa
         assert set(run["idle"]) == {"lab-0", "lab-1"} - ({"lab-1"} if run in solo else set())
         if run["shares"] == "equal" and not run["stealing"]:
             assert run["idle"]["lab-0"] > 0.4, "lab-1 is four times slower"
+
+
+@pytest.mark.slow
+def test_comparison_survives_its_failure_and_ends_with_gains(
+    start_greedw: Start, tmp_path: Path
+) -> None:
+    arguments = ["bench", "train", "-n", 3, "--models", "text-cnn", "--profiles", "failure"]
+    arguments += ["--rounds", 10, "--batch", 100, "--output", tmp_path]
+    out, err = start_greedw(*arguments).communicate(timeout=BENCH_S)
+    assert re.search(r"text-cnn +failure +[\d,]+ ms( +\d+\.\d\d x){3}", out), out + err
+    assert "parameter server" in (tmp_path / "results.svg").read_text()
+    out, err = start_greedw(*arguments, "--json").communicate(timeout=BENCH_S)
+    assert "starting" not in err, "all runs were stored"
+    results = json.loads(out)
+    assert [run["plan"] for run in results["runs"]] == ["greedw", "ring", "star", "alone"]
+    assert {run["rounds"] for run in results["runs"]} == {10}
+    (gains,) = results["gains"]
+    assert gains["speedup"]["ring"] == results["runs"][1]["round_ms_mean"] / gains["round_ms"]

@@ -4,6 +4,7 @@
 # pyright: reportDeprecated=false
 
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -91,6 +92,11 @@ def up(
     """Start a local cluster of daemons on emulated machines and links."""
     names = [f"lab-{number}" for number in range(nodes)]
     lab_profile = load_profile(profile)
+    if netns and lab_profile.needs_own_throttling:
+        raise typer.BadParameter(
+            f"the kernel cannot emulate the sites or stragglers of {profile}; omit this option",
+            param_hint="--netns",
+        )
     if slow_all is None:
         slow_all = common_slowdown(lab_profile.conditions(names))
     spec = LabSpec(names=tuple(names), profile=lab_profile, slow_all=slow_all, netns=netns)
@@ -156,7 +162,8 @@ def change(
     )
     try:
         after = validate_conditions(
-            NodeConditions(
+            replace(
+                before,
                 up_mbit=default_up_mbit if up_rate is None else up_rate,
                 down_mbit=default_down_mbit if down_rate is None else down_rate,
                 slowdown=before.slowdown if slow is None else slow,

@@ -63,7 +63,7 @@ def train(
         str | None, _list_option("Fleets, by name or file (see greedw lab up)", FLEET_NAMES)
     ] = None,
     full: Annotated[
-        bool, typer.Option("--full", help="Run all comparisons, which takes about an hour.")
+        bool, typer.Option("--full", help="Run all comparisons, which takes over an hour.")
     ] = False,
     plans: Annotated[str | None, _list_option("All-reduce plans", PLANS)] = None,
     shares: Annotated[

@@ -81,6 +81,6 @@ def load_fleet(name: str, nodes: int) -> BenchFleet:
         case "changing":
             return BenchFleet(names, PROFILES[name], rounds=40, change_rounds=10)
         case "stragglers":
-            return BenchFleet(names, PROFILES[name], rounds=24)
+            return BenchFleet(names, PROFILES[name], rounds=14)
         case _:
             return BenchFleet(names, load_profile(name))

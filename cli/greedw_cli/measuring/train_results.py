@@ -147,7 +147,9 @@ def idle_fractions(rounds: Sequence[RoundMeasurement]) -> dict[str, float]:
     return {name: mean(fractions) for name, fractions in sorted(fractions_by_node.items())}
 
 
-class _StoredResults(msgspec.Struct, frozen=True):
+class StoredResults(msgspec.Struct, frozen=True):
+    """The content of ``JSON_FILE``."""
+
     schema: int
     settings: RunSettings
     machine: dict[str, str]
@@ -169,7 +171,7 @@ class TrainResultStore:
         self.runs: dict[Variant, TrainRun] = {}
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            stored = msgspec.json.decode((directory / JSON_FILE).read_bytes(), type=_StoredResults)
+            stored = msgspec.json.decode((directory / JSON_FILE).read_bytes(), type=StoredResults)
         except FileNotFoundError:
             return
         except (OSError, msgspec.MsgspecError) as error:
@@ -185,7 +187,7 @@ class TrainResultStore:
     def add(self, run: TrainRun) -> None:
         """Add a run and rewrite the JSON and CSV files."""
         self.runs[run.variant] = run
-        stored = _StoredResults(SCHEMA, self._settings, self._machine, tuple(self.runs.values()))
+        stored = StoredResults(SCHEMA, self._settings, self._machine, tuple(self.runs.values()))
         self.write(JSON_FILE, msgspec.json.format(msgspec.json.encode(stored)))
         self.write(CSV_FILE, as_csv(self.runs.values()).encode())
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from greedw_cli.measuring.train_fleets import FAILURE
 from greedw_cli.measuring.train_results import GREEDW, SOLO, Variant
-from greedw_cli.measuring.train_workloads import GRAPHS
+from greedw_cli.measuring.train_workloads import GRAPHS, LONG_SHARES
 from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
 from greedw_p2p.description.mode import Shares
 
@@ -86,12 +86,14 @@ def default_suite() -> list[Variant]:
         *comparison((*unequal, *rows_of(MODEL_FLEETS[1:], [MNIST_2NN]))),
         *variants_of(rows_of(GRAPH_FLEETS, GRAPHS), (DEFAULT, SERVER)),
         *variants_of(rows_of(["unequal"], [MNIST_CNN]), list(MECHANISMS.values())[:-1]),
-        *variants_of(rows_of(GRAPH_FLEETS, [MNIST_2NN]), (DEFAULT, RESCHEDULING)),
+        *variants_of(rows_of(["two-sites"], [MNIST_2NN]), [MECHANISMS["tree"]]),
+        *variants_of(rows_of(GRAPH_FLEETS, [LONG_SHARES]), (DEFAULT, RESCHEDULING)),
     ]
 
 
 def full_suite() -> list[Variant]:
     """Return all comparisons."""
     rows = rows_of(MODEL_FLEETS, (*MODELS, "pagerank-1m")) + rows_of(GRAPH_FLEETS, GRAPHS)
-    parts = rows_of(("unequal", *GRAPH_FLEETS), (*MODELS, "pagerank-4m"))
+    parts = rows_of(("unequal", "two-sites", "stragglers"), (*MODELS, "pagerank-4m"))
+    parts += rows_of(GRAPH_FLEETS, [LONG_SHARES])
     return [*comparison(rows), *variants_of(parts, MECHANISMS.values())]
