@@ -188,15 +188,17 @@ def machines_with_samples(audit: str) -> set[str]:
 
 def test_readme_sweeps_and_hands_over(machines: list[Machine], groups: dict[str, CpuGroup]) -> None:
     attic = machines[0]
-    *first_screen, demo, tests, example = documented_commands("README.md")
+    demo, tests, bench, install, up, example, *sweep = documented_commands("README.md")
     assert tests.endswith("pytest")  # .ci/run follows this line
     for machine in machines:
         copy_model(machine)
 
-    # The demo comes first, because it must work without PyTorch.
-    shown = type_lines(machines, [demo, *first_screen, "cd ~/greedw-p2p", example], groups)
+    # The example comes last, because it keeps both machines busy.
+    lines = [demo, bench, install, up, *sweep, "cd ~/greedw-p2p", example]
+    shown = type_lines(machines, lines, groups)
 
     assert "all 4 replicas are identical" in shown[demo]
+    assert re.search(r"mnist-2nn +unequal +[\d,]+ ms", shown[bench])
     project = attic.files / "greedw-p2p" / "examples" / "spirals"
     assert_sweep_finished_on_both(shown[FOLLOW], project / "sweep")
     assert "The job continues the training after step" in shown[EXAMPLE]
