@@ -1,7 +1,6 @@
 """The later runs of a project are as right as the first, and cost only their changes."""
 
 import os
-import pickle
 import shutil
 from pathlib import Path
 
@@ -21,6 +20,12 @@ with sqlite3.connect("tracker.db") as db:
     db.execute("insert into places values (?)", [os.path.abspath("artifacts")])
     place = db.execute("select * from places").fetchone()[0]
 write(f"{place}/%s", "model")
+"""
+PICKLED_TRACKER = """
+import pickle
+if not os.path.exists("tracker.pkl"):
+    Path("tracker.pkl").write_bytes(pickle.dumps(os.path.abspath("artifacts")))
+write(pickle.loads(Path("tracker.pkl").read_bytes()) + "/%s", "model")
 """
 LARGE = "Path('%s').write_bytes(os.urandom(2_000_000)); print(os.stat('%s').st_ino)"
 
@@ -45,17 +50,17 @@ def wait_for_release(office, host="desk"):
 def test_tracker_that_remembers_its_directory_returns_every_model(office):
     first = office.run(TRACKER % "failed" + "sys.exit(1)")
     assert first.code == 1
-    assert "note: tracker.db has absolute paths of the host's copy" in first.err
-    assert "absolute paths" not in finished(office.run(TRACKER % "second")).err
+    assert "absolute paths" not in first.err + finished(office.run(TRACKER % "second")).err
     assert office.greedw("clean", "caches", on=office.desk).code == 0
     assert "warning" not in finished(office.run(TRACKER % "third")).err
     assert sorted(os.listdir("artifacts")) == ["failed", "second", "third"]
 
 
 def test_file_that_another_device_writes_into_an_idle_copy_is_kept_and_comes_home(office):
-    finished(office.run(TRACKER % "first"))
-    done = finished(office.run(TRACKER % "stray", on="laptop"))
-    assert "warning: tracker.db has absolute paths of an earlier run on another device" in done.err
+    finished(office.run(PICKLED_TRACKER % "first"))
+    done = office.run(PICKLED_TRACKER % "stray", on="laptop")
+    assert done.code == 1
+    assert "it has read tracker.pkl, whose absolute paths of a run on another device" in done.err
     assert office.greedw("clean", "caches", on=office.desk).code == 0
     assert "its project" in office.greedw("clean", on=office.desk).out
     done = finished(office.run("print(os.listdir('artifacts'))"))
@@ -63,16 +68,6 @@ def test_file_that_another_device_writes_into_an_idle_copy_is_kept_and_comes_hom
     (recovered,) = Path("greedw-runs").glob("*/recovered/artifacts/stray")
     assert recovered.read_text() == "model"
     assert str(recovered) in done.err
-
-
-def test_only_an_input_that_the_run_reads_gets_a_warning_about_its_paths(office):
-    for name in ("samples.pkl", "old.pkl"):
-        Path(name).write_bytes(pickle.dumps([os.path.abspath("clip.wav")]))
-    for code, is_warned in ("open('samples.pkl', 'rb').read()", True), ("pass", False):
-        err = finished(office.run(code)).err
-        assert (f"warning: samples.pkl has absolute paths of {Path.cwd()}" in err) == is_warned
-        assert "for old.pkl" not in err
-        assert "old.pkl has" not in err
 
 
 def test_list_that_was_translated_on_its_way_home_works_in_the_next_run(office):

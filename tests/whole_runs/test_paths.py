@@ -1,15 +1,19 @@
 """The host's paths in a run's output, and the absolute paths that its inputs remember."""
 
+import gzip
 import itertools
 import json
 import os
 import pickle
 import sqlite3
+import sys
 from contextlib import closing
+from pathlib import Path
 
 import numpy as np
 import pytest
 
+from greedw_daemon.system import read_watcher
 from greedw_daemon.whole_runs import remembered_paths
 from greedw_daemon.whole_runs.remembered_paths import PathSearch, RememberedPaths
 from greedw_daemon.whole_runs.translation import OutputTranslator
@@ -127,53 +131,91 @@ def test_search_omits_images(tmp_path):
     assert found_in(tmp_path) == ""
 
 
+@pytest.mark.parametrize("protocol", [2, 4])
+@pytest.mark.parametrize(
+    ("top", "expected"), [("", PROJECT), (ROOT, ""), (OTHER_ROOT, "another copy"), ("/backup", "")]
+)
+def test_search_finds_pickled_path_objects(tmp_path, protocol, top, expected):
+    paths = [Path(f"{top}{PROJECT}/{name}") for name in "ab"]
+    (tmp_path / "samples.pkl").write_bytes(pickle.dumps(paths, protocol))
+    if top == "/backup" and sys.version_info >= (3, 13):
+        expected = PROJECT  # any byte may precede a path in a binary file
+    assert found_in(tmp_path) == expected
+
+
+@pytest.mark.parametrize("name", ["samples.csv.gz", "samples.npz", "damaged.gz"])
+def test_search_reads_the_start_of_compressed_data(tmp_path, name):
+    if name.endswith(".npz"):
+        np.savez_compressed(tmp_path / name, labels=[1] * 9, files=[f"{PROJECT}/a"] * 9)
+    else:
+        packed = gzip.compress(f"{PROJECT}/a\n".encode() * 9)
+        (tmp_path / name).write_bytes(packed[:12] if name == "damaged.gz" else packed)
+    assert found_in(tmp_path) == ("" if name == "damaged.gz" else PROJECT)
+
+
 @pytest.fixture
 def watch(tmp_path, monkeypatch):
-    """Return a function that watches two inputs. Tests set access times as a read would."""
+    """Return a function that watches some inputs."""
 
-    def watch(*, has_access_times=True):
+    def watch(*given, names=("old.pt", "list.pkl"), has_access_times=True):
         monkeypatch.setattr(remembered_paths, "_notes_reads", lambda _: has_access_times)
-        remembered = RememberedPaths(bytes(tmp_path), b"/project")
-        (tmp_path / "project").mkdir()
-        for name, path in (("old.log", PROJECT), ("runs.db", "another copy")):
-            (tmp_path / "project" / name).write_text(path)
+        remembered = RememberedPaths(bytes(tmp_path), b"/project", given)
+        (tmp_path / "project/data").mkdir(parents=True)
+        for name in names:
+            (tmp_path / "project" / name).write_text(PROJECT)
             os.utime(tmp_path / "project" / name, (5, 7))
-            remembered.watch(f"/project/{name}".encode(), path.encode())
+            remembered.watch(f"/project/{name}".encode(), PROJECT.encode())
+        remembered.start()
         return remembered
 
     return watch
 
 
-def test_unread_files_get_no_warning_and_keep_their_time(tmp_path, watch):
-    remembered = watch()
-    assert remembered.warning() == remembered.early_warning() == ""
-    assert (tmp_path / "project/runs.db").stat().st_mtime == 7
+def test_unread_files_are_no_error_and_keep_their_time(tmp_path, watch):
+    remembered = watch(has_access_times=False)
+    assert (remembered.error(), remembered.is_violated()) == ("", False)
+    assert (tmp_path / "project/list.pkl").stat().st_mtime == 7
 
 
-@pytest.mark.parametrize("use", ["read", "replace", "remove"])
-def test_warning_names_only_the_used_file(tmp_path, watch, use):
-    remembered, path = watch(), tmp_path / "project/runs.db"
-    if use == "read":
-        os.utime(path, (9, 7))
-    elif use == "replace":
+@pytest.mark.parametrize("is_read", [False, True])
+@pytest.mark.parametrize("change", ["none", "overwrite", "replace", "remove"])
+def test_only_a_read_of_the_submitted_content_is_an_error(tmp_path, watch, change, is_read):
+    remembered, path = watch(), tmp_path / "project/list.pkl"
+    if is_read:
+        path.read_bytes()
+    if change == "overwrite":
+        path.write_text("new")
+        path.read_text()
+    elif change == "replace":
         (tmp_path / "new").touch()
-        os.utime((tmp_path / "new").replace(path), (0, 7))
-    else:
+        (tmp_path / "new").replace(path).read_text()
+    elif change == "remove":
         path.unlink()
-    warning = remembered.warning()
-    assert warning.startswith("runs.db has absolute paths of an earlier run on another device,")
-    assert remembered.early_warning() == warning
+    assert remembered.is_violated() == is_read
+    assert remembered.error().startswith("it has read list.pkl, whose") == is_read
+    assert remembered.error().endswith("add --with list.pkl") == is_read
 
 
-def test_all_files_count_as_read_without_access_times(watch):
-    warning = watch(has_access_times=False).warning()
-    assert warning.startswith(f"old.log has absolute paths of {PROJECT},")
-    assert "runs.db. Files at those paths" in warning
+def test_access_times_show_the_reads_beyond_the_kernels_limit(tmp_path, watch, monkeypatch):
+    monkeypatch.setattr(read_watcher, "_FILES_MAX", 1)
+    remembered = watch()
+    assert remembered.error() == ""
+    os.utime(tmp_path / "project/list.pkl", (9, 7))
+    assert remembered.error().endswith("add --with list.pkl")
 
 
-def test_real_read_gets_a_warning_on_any_file_system(tmp_path):
-    (tmp_path / "runs.db").write_text(PROJECT)
-    remembered = RememberedPaths(bytes(tmp_path), b"/")
-    remembered.watch(b"/runs.db", PROJECT.encode())
-    (tmp_path / "runs.db").read_text()
-    assert remembered.warning().startswith(f"runs.db has absolute paths of {PROJECT},")
+@pytest.mark.parametrize(
+    ("count", "given", "advice"),
+    [
+        (1, b"/project/data/0.pt", ""),
+        (1, b"/project/data", "--with data/0.pt"),
+        (21, b"/elsewhere", "--with data"),
+        (21, b"/project/data", ""),
+    ],
+)
+def test_with_allows_a_named_file_or_a_directory_of_many(tmp_path, watch, count, given, advice):
+    names = [f"data/{number}.pt" for number in range(count)]
+    remembered = watch(given, names=names)
+    for name in names:
+        (tmp_path / "project" / name).read_bytes()
+    assert remembered.error().rpartition("add ")[2] == advice

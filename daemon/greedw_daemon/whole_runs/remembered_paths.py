@@ -1,37 +1,53 @@
 """Finds the inputs with an absolute path that does not lead to the run's copy.
 
-A database, a checkpoint or a list of samples may have the project's path on the origin, or that of
-another copy. Old logs have them too, so only a file that the command reads gets a warning. Its
-access time shows that. If the file system keeps none, or the file was replaced, it counts as read.
+A checkpoint or a pickled list cannot be translated, and may have the project's path on the origin,
+or that of another copy. A command that reads such a file fails, unless ``--with`` names it.
 
-The search reads a file's start and end, and does not decompress.
+The kernel reports the reads. Beyond its limits, a file's access time shows them; if the file system
+keeps none, or the file was replaced, it then counts as read.
+
+The search reads a file's start and end, and only the start of compressed data.
 """
 
+import bz2
+import gzip
 import json
+import lzma
 import os
 import re
+import sqlite3
+import zipfile
+import zlib
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Final
 
+from greedw_daemon.system.read_watcher import ReadWatcher
 from greedw_daemon.whole_runs.directories import HOSTED
-from greedw_p2p.limits import MIB
-from greedw_p2p.program_errors import format_names
+from greedw_daemon.whole_runs.file_rewriting import DATABASE_HEADER, database_cells
+from greedw_p2p.limits import KIB, MIB
+from greedw_p2p.shipping.exclusions import with_options
 
 _END_BYTES: Final = 4 * MIB
+_UNPACKED_BYTES: Final = 64 * KIB
+_MEMBERS_MAX: Final = 16
 _UNSEARCHED: Final = (
-    b".bmp", b".dcm", b".flac", b".gif", b".ipynb", b".jpeg", b".jpg", b".log", b".mp3", b".mp4",
-    b".o", b".ogg", b".png", b".pyc", b".so", b".tif", b".tiff", b".wav", b".webp", b"/mlmodel",
+    b".bmp", b".dcm", b".flac", b".gif", b".ipynb", b".jpeg", b".jpg", b".mp3", b".mp4",
+    b".o", b".ogg", b".png", b".pyc", b".so", b".tif", b".tiff", b".wav", b".webp",
 )  # fmt: skip
 """A path in these files only describes how they were made."""
 
-_RESUMED: Final = (".ckpt", ".db", ".sqlite", ".sqlite3")
 _NOTED_FILES_MAX: Final = 4
+_NAMED_FILES_MAX: Final = 20
+"""More such files in a directory are samples, for which ``--with`` may name that directory."""
 
 _ANY_ROOT: Final = re.compile(rb"/%b/(?:projects/[\w-]+|[\w-]+\.\w+)/files(?=/)" % HOSTED.encode())
 _PATH_CHARACTER: Final = re.compile(rb"[\w.~})-]")
 _NAME_CHARACTER: Final = re.compile(rb"[\w.@+-]")
+_PICKLED_SEPARATOR: Final = re.compile(rb"(?s)(?:\x94|q.|r....)(?:\x8c.|X.\0\0\0)")
+"""The opcodes between two parts of a pickled ``pathlib.Path``."""
+
 _ANOTHER_COPY: Final = b"another copy"
 _UNREAD_NS: Final = 0
 _FILES_PER_POLL: Final = 1000
@@ -42,35 +58,64 @@ class PathSearch:
 
     def __init__(self, root: bytes, directories: Collection[bytes]) -> None:
         self._root = root
-        self._spellings = {
-            spelling: path
-            for path in directories
-            for spelling in (path, json.dumps(os.fsdecode(path))[1:-1].encode())
-        }
+        self._roots = {root, _escaped(root)}
+        self._spellings = {one: path for path in directories for one in (path, _escaped(path))}
 
-    def find(self, path: bytes) -> bytes:
-        """Return the description of a file's first such path, or nothing; raises OSError."""
-        if path.lower().endswith(_UNSEARCHED):
+    def find(self, path: bytes, *, is_translated: bool = False) -> bytes:
+        """Return the description of a file's first such path, or nothing; raises OSError.
+
+        If the file ``is_translated``, the origin's paths that remain in its text are prose.
+        """
+        if not is_searched(path):
             return b""
         content = _read_ends(path)
+        if not is_translated:
+            return self._find_in(content) or self._find_in_path_objects(content)
+        if not content.startswith(DATABASE_HEADER):
+            return self._find_in(content, is_text=True)
+        if found := self._find_in(content):
+            with suppress(sqlite3.Error):  # the unused parts of pages keep deleted values
+                return next(filter(None, map(self._find_in_cell, database_cells(path))), b"")
+        return found
+
+    def _find_in_cell(self, cell: str | bytes) -> bytes:
+        return self._find_in(os.fsencode(cell), is_text=isinstance(cell, str))
+
+    def _find_in(self, content: bytes, *, is_text: bool = False) -> bytes:
         if _ANY_ROOT.search(content):
             # The filler keeps the rest of a path from looking like one of the origin.
-            content = re.sub(re.escape(self._root) + rb"/?", b"_", content)
+            for root in self._roots:
+                content = re.sub(re.escape(root) + rb"/?", b"_", content)
             if _ANY_ROOT.search(content):
                 return _ANOTHER_COPY
         found = (one for spelling, one in self._spellings.items() if _has_path(content, spelling))
-        return next(found, b"")
+        return b"" if is_text else next(found, b"")
+
+    def _find_in_path_objects(self, content: bytes) -> bytes:
+        """Search the ``Path`` objects that Python before 3.13 pickles part by part."""
+        if b"pathlib" not in content:
+            return b""
+        joined = _PICKLED_SEPARATOR.sub(b"/", content)
+        if not _ANY_ROOT.search(joined.replace(b"/files", b"/files/")):
+            return next((one for one in self._spellings.values() if b"/" + one in joined), b"")
+        # A pickle has a repeated part only once.
+        parts = self._root.split(b"/")[1:]
+        patterns = (rb"\x%02x(?:\0\0\0)?%b" % (len(part), re.escape(part)) for part in parts)
+        return b"" if all(re.search(one, content) for one in patterns) else _ANOTHER_COPY
 
 
 class RememberedPaths:
     """Watches the inputs that ``PathSearch`` has found."""
 
-    def __init__(self, root: bytes, working: bytes) -> None:
+    def __init__(self, root: bytes, working: bytes, given: Collection[bytes] = ()) -> None:
+        """``given`` has the paths of ``--with``."""
         self._root = root
         self._working = working
+        self._given = given
         self._found: dict[bytes, bytes] = {}
         self._inodes: dict[bytes, int] = {}
         self._has_access_times = True
+        self._watcher: ReadWatcher | None = None
 
     def watch(self, name: bytes, path: bytes) -> None:
         """Add a file with its remembered path. This changes its version; raises OSError."""
@@ -79,27 +124,40 @@ class RememberedPaths:
             self._has_access_times = _notes_reads(self._root + name)
         self._found[name] = path
 
-    def early_warning(self) -> str:
-        """Return the warning for a running command, at a bounded cost; may be empty."""
-        return self._warning(list(self._found)[:_FILES_PER_POLL])
+    def start(self) -> None:
+        """Count the reads from now on as the command's."""
+        for given in self._given:
+            below = [name for name in self._found if name.startswith(given + b"/")]
+            for name in below if len(below) > _NAMED_FILES_MAX else [given]:
+                self._found.pop(name, None)
+        if self._found:
+            self._watcher = ReadWatcher(self._root + name for name in self._found)
 
-    def warning(self) -> str:
-        """Return the warning for the closing lines; may be empty."""
-        return self._warning(self._found)
+    def is_violated(self) -> bool:
+        """Return whether a running command is known to fail, at a bounded cost."""
+        return bool(self._read_among(islice(self._found, _FILES_PER_POLL)))
 
-    def _warning(self, names: Collection[bytes]) -> str:
-        read = sorted(filter(self._is_read, names))
-        if not read:
+    def error(self) -> str:
+        """Return the reason why the run fails, with its remedy; empty if it has read none."""
+        if not (read := self._read_among(self._found)):
             return ""
         path = self._found[read[0]]
-        first, *rest = [os.fsdecode(os.path.relpath(one, self._working)) for one in read]
-        others = f"The same holds for {format_names(rest)}. " if rest else ""
-        where = "an earlier run on another device" if path == _ANOTHER_COPY else os.fsdecode(path)
+        where = "a run on another device" if path == _ANOTHER_COPY else os.fsdecode(path)
+        named = read if len(read) <= _NAMED_FILES_MAX else [os.path.commonpath(read)]
         return (
-            f"{first} has absolute paths of {where}, which do not lead to this run's copy of "
-            f"the project. {others}Files at those paths may be missing or outdated, and results "
-            f"there do not return with the run. {_advice(read[0])}"
+            f"it has read {self._shown(read[0])}, whose absolute paths of {where} do not lead to "
+            f"the run's copy of the project, and cannot be translated. {_advice(read[0], path)}. "
+            f"If the script does not use those paths, as when it loads only weights, add "
+            f"{with_options(map(self._shown, named))}"
         )
+
+    def _shown(self, name: bytes) -> str:
+        return os.fsdecode(os.path.relpath(name, self._working))
+
+    def _read_among(self, names: Iterable[bytes]) -> list[bytes]:
+        uses = {} if self._watcher is None else self._watcher.uses()
+        paths = ((name, self._root + name) for name in names)
+        return sorted(n for n, path in paths if (uses[path] if path in uses else self._is_read(n)))
 
     def _is_read(self, name: bytes) -> bool:
         try:
@@ -110,34 +168,32 @@ class RememberedPaths:
         return is_replaced or status.st_atime_ns != _UNREAD_NS or not self._has_access_times
 
 
+def is_searched(path: bytes) -> bool:
+    """Return whether a program may follow the paths in a file."""
+    return not path.lower().endswith(_UNSEARCHED)
+
+
 def note_on_results(files: Iterable[tuple[str, str]]) -> str:
-    """Return a note if a new database or checkpoint has the host's paths; may be empty.
+    """Return a note if a new checkpoint of Lightning has the host's paths; may be empty.
 
     ``files`` has the path of each result, and its name for the user.
     """
-    candidates = (file for file in files if file[0].endswith(_RESUMED))
+    candidates = (file for file in files if file[0].endswith(".ckpt"))
     for path, name in islice(candidates, _NOTED_FILES_MAX):
         with suppress(OSError):
             if _ANY_ROOT.search(_read_ends(os.fsencode(path))):
                 return (
-                    f"{name} has absolute paths of the host's copy, which are valid only in runs "
-                    f"on that device. {_advice(os.fsencode(path))}"
+                    f"{name} has absolute paths of the host's copy, so Lightning can resume from "
+                    "it only on that device. Its weights load anywhere"
                 )
     return ""
 
 
-def _advice(path: bytes) -> str:
-    if path.endswith(b".ckpt"):
-        return (
-            "Lightning forgets its best checkpoint if it resumes at another path, so resume on the "
-            "device that has written the file. Loading only the weights is safe"
-        )
-    if path.endswith(b"/mlflow.db"):
-        return (
-            "For MLflow's artifacts on all machines, use a tracking server, or: export "
-            "MLFLOW_TRACKING_URI=mlruns MLFLOW_ALLOW_FILE_STORE=true"
-        )
-    return "Store relative paths, or create and use the file on one device"
+def _advice(name: bytes, path: bytes) -> str:
+    place = "with --on for the device that has written it" if path == _ANOTHER_COPY else "here"
+    if name.endswith(b".ckpt"):
+        return f"Lightning would forget its best checkpoint, so resume {place}"
+    return f"Run the command {place}, or store relative paths, or let a run on this host create it"
 
 
 def _read_ends(path: bytes) -> bytes:
@@ -147,9 +203,30 @@ def _read_ends(path: bytes) -> bytes:
         if nbytes > _END_BYTES:
             file.seek(max(nbytes - _END_BYTES, _END_BYTES))
             content += file.read(_END_BYTES)
-    if b"'descr': '<U" in content[:512]:  # numpy stores text as UTF-32
-        return content.replace(b"\0\0\0", b"")
-    return content.replace(b"\\/", b"/") if path.endswith((b".json", b".jsonl")) else content
+    with suppress(OSError, EOFError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile):
+        content += _unpacked_start(os.fsdecode(path))
+    if b"'descr': '<U" in content:  # numpy stores text as UTF-32
+        content += content.replace(b"\0\0\0", b"")
+    return content.replace(b"\\/", b"/") if b".json" in path else content
+
+
+def _unpacked_start(path: str) -> bytes:
+    suffix = os.path.splitext(path)[1]
+    if opener := {".bz2": bz2.BZ2File, ".gz": gzip.GzipFile, ".xz": lzma.LZMAFile}.get(suffix):
+        with opener(path) as file:
+            return b"\0" + file.read(_UNPACKED_BYTES)
+    if suffix not in {".npz", ".xlsx", ".zip"}:
+        return b""
+    parts = [b""]
+    with zipfile.ZipFile(path) as archive:
+        for member in archive.infolist()[:_MEMBERS_MAX]:
+            with archive.open(member) as entry:
+                parts.append(entry.read(_UNPACKED_BYTES))
+    return b"\0".join(parts)
+
+
+def _escaped(path: bytes) -> bytes:
+    return json.dumps(os.fsdecode(path))[1:-1].encode()
 
 
 def _has_path(content: bytes, path: bytes) -> bool:

@@ -1,31 +1,38 @@
 """Translates absolute paths between the origin's spelling and that of the copy on the host.
 
 The copy repeats the origin's absolute paths below one root, so paths such as ``../data`` work.
-Source and configuration files that spell out a sent path get that root, and results lose it again.
-A submitted list may be training data, so it gets the root only if this host has removed it.
+Source, configuration, lists and databases that spell out a sent path get that root, and results
+lose it again. Text may be training data, so a path in a sentence stays unless it names a sent file.
 """
 
 import errno
+import json
 import os
 import re
-import stat
-from collections.abc import Callable, Iterable
-from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
+from urllib.parse import quote
 
-from greedw_daemon.cluster.state_files import write_file
+from greedw_daemon.whole_runs.file_rewriting import Rewrite, rewrite
 from greedw_daemon.whole_runs.path_lists import WholeCommand
-from greedw_p2p.errors import MalformedMessageError, StateDirError
-from greedw_p2p.limits import MIB
-from greedw_p2p.record import Record, pack, unpack
+from greedw_daemon.whole_runs.remembered_paths import PathSearch, is_searched
 from greedw_p2p.shipping.file_layout import decoded, is_below, is_translated, path_pattern
-from greedw_p2p.shipping.manifest import FileContent
 
-_LIST_ENDINGS: Final = (".csv", ".jsonl", ".log", ".md", ".tsv", ".txt", "/checkpoint")
-_LIST_BYTES_MAX: Final = 8 * MIB
-_LISTS_KEPT: Final = 100_000
 _PLAIN_ROOT: Final = re.compile(r"[\w/.@+-]+")
+_LIST_START: Final = r"(?:(?<![\w./~})\\-])|(?<=//)|(?<=\\/\\/)|(?<=\\[nt]))"
+_LIST_END: Final = r"(?![\w.@+{*-]| [\w(][^\s/]*\\?/)"
+"""A label may follow a path, but ``project copy/a`` is another directory."""
+
+_SENTENCE: Final = re.compile(r"""[\s"'(][^\W\d_]+[,:]? [^\W\d_]+ \Z""")
+_SENTENCE_CHARS: Final = 64
+_REST: Final = re.compile(r"(?:\\?/[\w.@+-]*)*")
+
+
+class TranslatedInput(NamedTuple):
+    """Whether a file has changed, and the result of ``PathSearch`` for the rest."""
+
+    is_changed: bool
+    remembered: bytes
 
 
 class PathTranslator:
@@ -45,6 +52,13 @@ class PathTranslator:
         self.places: Final = self.sent | {path: path for path in new if path not in self.own_paths}
         self.places[root] = ""  # the state directory may be inside the project
         self._pattern = path_pattern(self.places)
+        self._roots = _spellings(root)
+        self._listed: dict[str, str] = {}
+        for place, path in self.places.items():
+            for spelling, copy in zip(_spellings(place), _spellings(root + path), strict=True):
+                self._listed.setdefault(spelling, copy)
+        choices = "|".join(map(re.escape, sorted(self._listed, key=len, reverse=True)))
+        self._list_pattern = re.compile(f"{_LIST_START}(?:{choices}){_LIST_END}")
 
     def to_copy(self, text: str, *, is_quoted: bool = False) -> str:
         """Return a text whose sent paths lead to the copy; raises OSError."""
@@ -56,9 +70,45 @@ class PathTranslator:
             raise OSError(errno.EINVAL, problem, self.root)
         return result
 
-    def to_origin(self, text: str) -> str:
-        """Return a text with the user's paths."""
-        return text.replace(self.root + os.sep, os.sep)
+    def translate_input(
+        self, path: bytes, search: PathSearch, scratch: Path, *, is_result: bool = False
+    ) -> TranslatedInput:
+        """Make a file's paths lead to the copy, as far as its format allows; raises OSError.
+
+        A file that ``is_result`` has no other copy, so it must survive a power failure.
+        """
+        if not is_searched(path):
+            return TranslatedInput(is_changed=False, remembered=b"")
+        code = listed = Rewrite.IMPOSSIBLE
+        if is_source(path, os.path.getsize(path)):
+            code = rewrite(path, self.to_copy, self.places, scratch, is_durable=is_result)
+        if _PLAIN_ROOT.fullmatch(self.root):
+            listed = rewrite(path, self._list_to_copy, self._listed, scratch, is_durable=is_result)
+        remembered = search.find(path, is_translated=listed is not Rewrite.IMPOSSIBLE)
+        return TranslatedInput(Rewrite.CHANGED in {code, listed}, remembered)
+
+    def translate_result(self, path: bytes, scratch: Path) -> None:
+        """Give a file the user's paths, as far as its format allows; raises OSError."""
+        if is_searched(path) or path.endswith(b".ipynb"):
+            rewrite(path, self._to_origin, {*self._roots}, scratch, is_durable=True)
+
+    def _list_to_copy(self, text: str) -> str:
+        def translated(place: re.Match[str]) -> str:
+            copy, start = self._listed[place[0]], place.start()
+            if start and text[start - 1] == " " and _is_in_sentence(text, start):
+                rest = _REST.match(text, place.end())
+                assert rest is not None, "the pattern matches an empty text"
+                if not os.path.isfile((copy + rest[0]).replace("\\/", "/").rstrip(".")):
+                    return place[0]
+            return copy
+
+        return self._list_pattern.sub(translated, text)
+
+    def _to_origin(self, text: str) -> str:
+        for root in dict.fromkeys(self._roots):
+            separator = "\\/" if root.startswith("\\/") else os.sep
+            text = text.replace(root + separator, separator)
+        return text
 
 
 class OutputTranslator:
@@ -82,52 +132,18 @@ class OutputTranslator:
         return self._held
 
 
-class _ReturnedLists(Record, frozen=True):
-    contents: tuple[FileContent, ...] = ()
+def is_source(name: bytes, nbytes: int) -> bool:
+    """Return whether a file is code or configuration, in which every sent path is translated."""
+    return name.endswith(b".sh") or is_translated(os.fsdecode(name), nbytes)
 
 
-class TranslatedResults:
-    """The contents in which a host has replaced its paths. Eviction does not remove them."""
-
-    def __init__(self, directory: Path) -> None:
-        self._path = directory / "translated"
-
-    def read(self) -> dict[FileContent, None]:
-        """Return the contents, oldest first."""
-        with suppress(OSError, MalformedMessageError):
-            return dict.fromkeys(unpack(self._path.read_bytes(), _ReturnedLists).contents)
-        return {}
-
-    def add(self, contents: Iterable[FileContent]) -> None:
-        """Record more contents. If that fails, a later run gets a warning about their paths."""
-        if new := dict.fromkeys(contents):
-            with suppress(StateDirError):
-                write_file(self._path, pack(_ReturnedLists((*(self.read() | new),)[-_LISTS_KEPT:])))
+def _spellings(path: str) -> tuple[str, ...]:
+    """Return a path as it is, as JSON may escape it, and as in a URL."""
+    escaped = json.dumps(path)[1:-1]
+    slashes = (one.replace("/", "\\/") for one in (path, escaped))
+    return path, escaped, *slashes, quote(os.fsencode(path))
 
 
-def has_paths(name: bytes, nbytes: int, *, is_result: bool) -> bool:
-    """Return whether a file's paths are translated."""
-    text = os.fsdecode(name)
-    is_list = is_result and text.endswith(_LIST_ENDINGS) and nbytes <= _LIST_BYTES_MAX
-    return is_list or text.endswith(".sh") or is_translated(text, nbytes)
-
-
-def rewrite(path: bytes, translate: Callable[[str], str], scratch: Path) -> bool:
-    """Translate a text file, and return whether it has changed; raises OSError, StateDirError.
-
-    The new file is completed in the directory ``scratch``, so a crash leaves nothing in the copy.
-    """
-    status = os.lstat(path)
-    if not stat.S_ISREG(status.st_mode):
-        return False
-    with open(path, "rb", buffering=0) as file:
-        text = os.fsdecode(file.readall())
-    result = translate(text)
-    if result == text or "\0" in text:
-        return False
-    draft = scratch / "translated"
-    write_file(draft, os.fsencode(result))
-    os.chmod(draft, stat.S_IMODE(status.st_mode))
-    os.utime(draft, ns=(status.st_atime_ns, status.st_mtime_ns))
-    os.replace(draft, path)
-    return True
+def _is_in_sentence(text: str, start: int) -> bool:
+    """Return whether two words precede a position in its field."""
+    return bool(_SENTENCE.search(" " + text[max(start - _SENTENCE_CHARS, 0) : start]))

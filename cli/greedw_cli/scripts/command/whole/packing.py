@@ -267,6 +267,7 @@ class PackedRun:
             typed=tuple(map(os.fsencode, self._options.typed)),
             options=self._options.flags,
             training=self._options.training,
+            given=tuple(os.fsencode(os.path.realpath(one)) for one in self._options.extra),
         )
 
     def _literals(self) -> list[str]:
