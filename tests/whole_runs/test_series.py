@@ -367,10 +367,8 @@ class Series:
         root, home = self._copy.root, bytes(self._home)
         found, expected = read_tree(self._work), dict(run.start)
         for name in {SOURCE, LIST} & found.keys() & expected.keys():
-            # After a crash, the host may not know that it has translated a list.
-            if name == SOURCE or not self._has_crashed or root in found[name].content:
-                content = expected[name].content.replace(home, root + home)
-                expected[name] = expected[name]._replace(content=content)
+            content = expected[name].content.replace(home, root + home)
+            expected[name] = expected[name]._replace(content=content)
         if run.start is run.snapshot:
             assert _without_empty_venv(found) == _without_empty_venv(expected)
         else:

@@ -10,16 +10,17 @@ import re
 import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from greedw_daemon.cluster.state_files import Reserve, read_file, remove_tree
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.command_text import shell_word
 from greedw_daemon.whole_runs.context import WholeRunContext
-from greedw_daemon.whole_runs.directories import SentFiles, read_command, size_of
+from greedw_daemon.whole_runs.directories import SentFiles, read_command
+from greedw_daemon.whole_runs.file_rewriting import rewrite
 from greedw_daemon.whole_runs.path_lists import PathState
 from greedw_daemon.whole_runs.run_view import extend_output_log, known_secrets, restart_command
-from greedw_daemon.whole_runs.translation import has_paths, rewrite
 from greedw_p2p.config import is_secondary_name
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import NodeId
@@ -155,5 +156,5 @@ def _remove_host_paths(files: SentFiles) -> None:
     """Give text files the user's paths, as a host does for results."""
     for top in (files.copy, files.outside_copy):
         for path in top.rglob("*"):
-            if has_paths(bytes(path), size_of(path), is_result=True):
-                rewrite(bytes(path), lambda text: _HOST_ROOT.sub("", text), files.path)
+            translate = partial(_HOST_ROOT.sub, "")
+            rewrite(bytes(path), translate, ["/projects/copy-"], files.path, is_durable=False)

@@ -177,6 +177,7 @@ class WholeCommand(Record, frozen=True):
         task: equal for the runs of a sweep, and different for a training and its evaluation.
         typed: the words before greedw has removed an interpreter or ``uv run`` from them.
         options: those of ``greedw run`` that a new submission needs, and that no other field has.
+        given: the resolved paths of ``--with``.
     """
 
     project: bytes
@@ -196,6 +197,7 @@ class WholeCommand(Record, frozen=True):
     typed: tuple[bytes, ...] = ()
     options: tuple[str, ...] = ()
     training: SharedTraining | None = None
+    given: tuple[bytes, ...] = ()
 
 
 def sync_paths(paths: Collection[str], top: Path) -> None:

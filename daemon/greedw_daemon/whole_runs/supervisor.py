@@ -93,10 +93,13 @@ class _AttemptSupervisor:
             return AttemptOutcome(Ending.STOPPED)
         signal.signal(signal.SIGTERM, lambda _number, _frame: process.terminate())
         gpu = RepeatedGpuCheck(files.state_dir, self._program, files.outputs[1])
+        remembered.start()
+
+        def must_end() -> bool:  # a shared training's job would outlive its script
+            return self._command.training is None and remembered.is_violated()
+
         try:
-            status = process.run(
-                started, setup.working, variables, remembered.early_warning, gpu.poll
-            )
+            status = process.run(started, setup.working, variables, must_end, gpu.poll)
         except OSError as error:
             gpu.finish(0)
             code = _NOT_FOUND if error.errno == errno.ENOENT else _NOT_EXECUTABLE
@@ -114,10 +117,10 @@ class _AttemptSupervisor:
         process.finish()
         if status and (remedy := missing_module_remedy(self._files.outputs, self._program, python)):
             process.warnings.append(remedy)
-        if warning := remembered.warning():
-            process.warnings.insert(0, warning)
         if self._files.stop_request.exists() and process.is_terminated:
             return AttemptOutcome(Ending.STOPPED)
+        if error := remembered.error():
+            return AttemptOutcome(Ending.EXITED, as_reason(error))
         if is_terminated:
             return AttemptOutcome(Ending.LOST, "the system has ended it, as at a shutdown")
         code = 128 - status if status < 0 else status

@@ -40,12 +40,7 @@ from greedw_daemon.whole_runs.path_lists import (
 )
 from greedw_daemon.whole_runs.remembered_paths import PathSearch, RememberedPaths
 from greedw_daemon.whole_runs.spare_files import SPARE_BYTES_MIN, SpareFile, SpareFiles
-from greedw_daemon.whole_runs.translation import (
-    PathTranslator,
-    TranslatedResults,
-    has_paths,
-    rewrite,
-)
+from greedw_daemon.whole_runs.translation import PathTranslator, is_source
 from greedw_p2p.limits import MIB
 from greedw_p2p.record import DIGEST_BYTES, Record, pack
 from greedw_p2p.shipping.file_layout import is_below
@@ -288,28 +283,25 @@ class Workspace:
             for name, file in self._reused.items()
             if name in stale
             or file.remembered
-            or (has_other_places and has_paths(name, file.version[0], is_result=False))
+            or (has_other_places and is_source(name, file.version[0]))
         ]
 
     def _examine(
         self, states: Collection[PathState], search: PathSearch
     ) -> dict[bytes, CopiedFile]:
         """Translate and search files, and return their entries."""
-        returned = TranslatedResults(self._copy.path).read()
         found: dict[bytes, CopiedFile] = {}
         for state in states:
             self._files.activity.count(f"{_ACTIVITY}: checking paths", len(found), len(states))
             content, path, remembered = state.content, self._root + state.path, b""
             if content is not None:
-                is_text = has_paths(state.path, content.nbytes, is_result=content in returned)
-                if is_text and rewrite(path, self.paths.to_copy, self._files.path):
-                    content = None
-                remembered = search.find(path)
+                is_changed, remembered = self.paths.translate_input(path, search, self._files.path)
+                content = None if is_changed else content
             found[state.path] = CopiedFile(version_of(os.lstat(path)), content, remembered)
         return found
 
     def _remembered(self, index: CopyIndex) -> RememberedPaths:
-        remembered = RememberedPaths(self._root, self._command.working)
+        remembered = RememberedPaths(self._root, self._command.working, self._command.given)
         for name, file in index.files.items():
             if file.remembered:
                 remembered.watch(name, file.remembered)
@@ -325,10 +317,10 @@ class Workspace:
             self._files.activity.count("its earlier results", number, len(earlier))
             if state.content is None:
                 continue
-            if has_paths(name, state.content.nbytes, is_result=True):
-                rewrite(self._root + name, self.paths.to_copy, self._files.path)
-            if path := search.find(self._root + name):
-                remembered.watch(name, path)
+            path = self._root + name
+            translated = self.paths.translate_input(path, search, self._files.path, is_result=True)
+            if translated.remembered:
+                remembered.watch(name, translated.remembered)
 
 
 def move_tree(source: bytes, target: bytes) -> None:
