@@ -28,12 +28,7 @@ from greedw_daemon.whole_runs.path_lists import (
     WholeCommand,
     sync_paths,
 )
-from greedw_daemon.whole_runs.translation import (
-    PathTranslator,
-    TranslatedResults,
-    has_paths,
-    rewrite,
-)
+from greedw_daemon.whole_runs.translation import PathTranslator
 from greedw_daemon.whole_runs.workspace import Baseline, UnfinishedFiles, move_tree
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.record import unpack
@@ -65,7 +60,6 @@ class ResultCollector:
         self._copies: list[bytes] = []
         """The files with their submitted content that no later run can reuse."""
 
-        self._translated: list[FileContent] = []
         self._done_bytes = self._total_bytes = 0
 
     def list_results(self) -> PathList:
@@ -94,7 +88,6 @@ class ResultCollector:
             self._copies = list(touched - self._renew({name: found[name] for name in touched}))
         self._files.activity.progress(f"{_ACTIVITY}: writing them to the disk")
         sync_paths([os.fsdecode(self._root + name) for name in listed], self._files.state_dir)
-        TranslatedResults(self._copy.path).add(self._translated)
         results += map(PathState, self._submitted.keys() - found.keys())
         return PathList.of(results, continues=baseline.continues)
 
@@ -187,19 +180,12 @@ class ResultCollector:
 
     def _results(self, root: bytes, names: Collection[bytes]) -> Iterator[PathState]:
         for name in names:
-            is_translated = self._translate(root + name)
+            with suppress(OSError):  # the host's paths then stay in the file
+                self._paths.translate_result(root + name, self._files.path)
             state = PathState.read(os.fsdecode(root + name), self._content_of)
             state = replace(state, path=name, target=self._origin_target(state.target, root))
-            if is_translated and state.content is not None:
-                self._translated.append(state.content)
             if state.kind is not PathKind.OTHER:
                 yield state
-
-    def _translate(self, path: bytes) -> bool:
-        with suppress(OSError, StateDirError):  # the host's paths then stay in the file
-            if has_paths(path, os.path.getsize(path), is_result=True):
-                return rewrite(path, self._paths.to_origin, self._files.path)
-        return False
 
     def _origin_target(self, target: bytes, root: bytes) -> bytes:
         prefix = next((one for one in (root, self._root) if target.startswith(one + b"/")), None)

@@ -1,6 +1,5 @@
 """The processes of a whole run's command, and their output."""
 
-import math
 import os
 import select
 import signal
@@ -29,7 +28,7 @@ _IDLE_S: Final = 10.0
 _IDLE_CPU_S: Final = 0.3
 """Background processes continue the run while they compute. Idle ones, such as a server, end."""
 
-_WARNING_S: Final = 10.0
+_CHECK_S: Final = 10.0
 _POLL_S: Final = 0.1
 _READ_BYTES: Final = 2**16
 _LAST_READS_MAX: Final = 256
@@ -106,13 +105,13 @@ class HostedCommand:
         arguments: Sequence[str],
         directory: str,
         variables: Mapping[str, str],
-        find_warning: Callable[[], str],
+        must_end: Callable[[], bool],
         poll_line: Callable[[], str],
     ) -> int:
         """Return the command's status once its first process has exited; raises OSError.
 
-        The output of a long command gets the first result of ``find_warning`` that is not empty.
-        Any output gets each result of ``poll_line``, which must be cheap.
+        A long command is terminated if ``must_end`` holds. The output gets each result of
+        ``poll_line``, which must be cheap.
         """
         process = subprocess.Popen(  # noqa: S603 - the owner permits the programs of this member
             arguments,
@@ -125,16 +124,15 @@ class HostedCommand:
             preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - there is no thread
         )
         self._delegate = process.pid if self._is_shared else None
-        check_s = time.monotonic() + _WARNING_S
+        check_s = time.monotonic() + _CHECK_S
         while process.poll() is None:
             self._poll()
             self.add_line(poll_line())
             if time.monotonic() < check_s:
                 continue
-            check_s = time.monotonic() + _WARNING_S
-            if warning := find_warning():
-                self.add_line(f"warning: {warning}")
-                check_s = math.inf
+            check_s = time.monotonic() + _CHECK_S
+            if must_end():
+                self.terminate()
         self._delegate = None
         return process.returncode
 

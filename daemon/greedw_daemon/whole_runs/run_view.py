@@ -188,7 +188,8 @@ def _extra_paths(command: WholeCommand, project: PathList) -> list[str]:
     hidden = {
         top + found[0] for name in inner if name[:1] == "/" and (found := _HIDDEN.match(name))
     }
-    return sorted({one for one in places if not is_within(one, top)} | hidden)
+    given = set(map(os.fsdecode, command.given))
+    return sorted({one for one in places if not is_within(one, top)} | hidden | given)
 
 
 def _next_part(path: Path, offset: int, *, is_final: bool) -> bytes:
