@@ -136,10 +136,13 @@ def _conclude(run: SentRun, outcome: AttemptOutcome) -> SentRun:
     """End an attempt whose results are delivered, if it has any."""
     assert run.host is not None, "the attempt has been offered"
     if run.is_canceled:
-        has_started = outcome.ending not in {Ending.WITHDRAWN, Ending.REFUSED}
+        has_started = outcome.ending not in {Ending.WITHDRAWN, Ending.REFUSED, Ending.NO_GPU}
         return _ended(run, outcome if has_started else AttemptOutcome(Ending.STOPPED))
     if outcome.ending is Ending.WITHDRAWN:
         return replace(run.with_new_attempt(), left_host=run.host)
+    if outcome.ending is Ending.NO_GPU:
+        cpu_hosts = *run.cpu_hosts, (run.host, outcome.reason)
+        return replace(run.with_new_attempt(), cpu_hosts=cpu_hosts)
     if outcome.ending is Ending.REFUSED:
         refusal = run.host, f"{run.host_name} cannot run it: {outcome.reason}"
         return replace(run.with_new_attempt(), refusals=(*run.refusals, refusal))
@@ -160,12 +163,13 @@ def _place(run: SentRun, loads: HostLoads, facts: OriginFacts) -> SentRun:
     if run.home in facts.evicted:
         run = replace(run, home=None)
     if (host := loads.assign(run)) is not None:
-        run = replace(run, host=host, host_name=facts.hosts[host].name)
+        order = replace(run.order, needs_gpu=loads.choice_of(run).needs_gpu)
+        run = replace(run, order=order, host=host, host_name=facts.hosts[host].name)
         return replace(run, phase=SentPhase.OFFERED, placement=loads.describe(run, host))
     is_absent = run.left_host not in {None, *facts.hosts, *facts.evicted, *dict(run.refusals)}
     if is_absent and run.home is None:
         return run
-    asked = allowed_hosts(run.choice, facts.hosts) if run.home is None else [run.home]
+    asked = allowed_hosts(loads.choice_of(run), facts.hosts) if run.home is None else [run.home]
     if reasons := [reason for node, reason in run.refusals if node in asked]:
         return _ended(run, AttemptOutcome(Ending.REFUSED, "\n".join(reasons)[:REASON_CHARS_MAX]))
     return run

@@ -8,6 +8,8 @@ Rules:
 3. Otherwise it moves only to an idle host that it does not avoid.
 4. A running command will probably continue for as long as it has run. It therefore counts for as
    many further runs as fit into its age, given the duration of the script's earlier runs.
+5. A host whose GPU the run's framework cannot use counts as a CPU. It returns the run, which then
+   goes to another GPU, or to any host if none is left.
 """
 
 from collections import Counter
@@ -15,6 +17,8 @@ from collections.abc import Collection, Iterator, Mapping
 from enum import IntEnum
 from functools import partial
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.whole_runs.failing_hosts import FailingHosts
@@ -87,7 +91,9 @@ class HostLoads:
             for attempt in host.report.attempts
             if attempt.phase is HostPhase.RUNNING and attempt.started_s
         }
-        self._refusals = {(r.order.submission.project, n) for r in runs for n, _ in r.refusals}
+        self._refusals = {
+            (r.order.submission.project, n) for r in runs for n, _ in (*r.refusals, *r.cpu_hosts)
+        }
         self._stalled = {one for host in hosts.values() for one in host.report.stalled}
         places = {
             attempt.id: node
@@ -105,11 +111,20 @@ class HostLoads:
         }
         self._loads = Counter(node for one, node in places.items() if one not in self._stalled)
 
+    def choice_of(self, run: SentRun) -> HostChoice:
+        """Return a run's choice, as far as its earlier attempts have not changed it."""
+        if run.home is not None:
+            return HostChoice(run.home)
+        if not run.cpu_hosts:
+            return run.choice
+        gpus = replace(run.choice, without=(*run.choice.without, *dict(run.cpu_hosts)))
+        has_gpu = any(node not in dict(run.refusals) for node in allowed_hosts(gpus, self._hosts))
+        return gpus if has_gpu else replace(run.choice, needs_gpu=False)
+
     def candidates(self, run: SentRun) -> list[NodeId]:
         """Return the hosts that may be offered a run."""
-        choice = run.choice if run.home is None else HostChoice(run.home)
-        refusers = dict(run.refusals)
-        return [node for node in allowed_hosts(choice, self._hosts) if node not in refusers]
+        allowed, refusers = allowed_hosts(self.choice_of(run), self._hosts), dict(run.refusals)
+        return [node for node in allowed if node not in refusers]
 
     def avoided(self, run: SentRun) -> dict[NodeId, Concern]:
         """Return the candidates for which a better one exists."""
@@ -129,6 +144,11 @@ class HostLoads:
         """Return the texts for a run that is assigned to a host."""
         host = self._hosts[node]
         notes = tuple(self._skip_note(*one) for one in self.avoided(run).items())
+        notes += tuple(
+            f"skipped {self._hosts[other].name}: it {reason}"
+            for other, reason in run.cpu_hosts
+            if other != node and other in self._hosts
+        )
         is_failing = self._concern(run, node) is Concern.FAILING
         warnings: tuple[str, ...] = ()
         if is_failing and self._failing.works_elsewhere(run, node):

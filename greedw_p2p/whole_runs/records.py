@@ -99,6 +99,8 @@ class RunOrder(Record, frozen=True):
     submission: Submission
     goal: Goal = Goal.RUN
     interrupts: Counter = 0
+    needs_gpu: bool = False
+    """Whether the host is to return the run if its framework cannot use the GPU."""
 
 
 class Ending(StrEnum):
@@ -111,6 +113,8 @@ class Ending(StrEnum):
 
     WITHDRAWN = "withdrawn"
     REFUSED = "refused"
+    NO_GPU = "no-gpu"
+    """The host has returned an order that ``needs_gpu``."""
 
 
 class AttemptOutcome(Record, frozen=True):

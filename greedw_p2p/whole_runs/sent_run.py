@@ -60,6 +60,7 @@ class SentRun(Record, frozen=True):
         trials: the newest attempts that have shown whether their host can run the script.
         host_warnings: the host's warnings on the attempt, which it also writes to the output.
         started_s: the host's Unix time of the attempt's start, or 0. Likewise ``ended_s``.
+        cpu_hosts: the hosts whose GPU the run cannot use, with their reasons.
     """
 
     order: RunOrder
@@ -79,6 +80,7 @@ class SentRun(Record, frozen=True):
     host_warnings: tuple[str, ...] = ()
     started_s: int = 0
     ended_s: int = 0
+    cpu_hosts: tuple[tuple[NodeId, str], ...] = ()
 
     @property
     def id(self) -> JobId:

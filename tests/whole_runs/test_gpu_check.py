@@ -3,6 +3,7 @@
 import ast
 import asyncio
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -269,3 +270,6 @@ def test_user_is_warned_of_a_gpu_that_fails_later_even_if_the_command_is_killed(
     assert done.code == 0
     assert done.err.count("warning: desk cannot use its GPU") == 1
     assert done.err.count("warning: the host cannot use its GPU") == 1
+    done = office.run("pass", on="any")
+    assert done.code == 0
+    assert re.search(r"skipped \w+: it cannot use its GPU: CUDA fails to start", done.err)

@@ -1,12 +1,17 @@
 """The choice of hosts for ``--on any``."""
 
+import pytest
+
 from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
 from greedw_p2p.whole_runs.placement import KnownHost
 from greedw_p2p.whole_runs.records import (
     AttemptId,
+    AttemptOutcome,
+    Ending,
     Goal,
     HostDevice,
     HostedAttempt,
+    HostPhase,
     HostReport,
     RunOrder,
     StoredBytes,
@@ -56,6 +61,28 @@ def test_only_the_later_one_of_two_origins_moves_its_run():
     runs = [SentRun(one, 0, HostChoice(), phase=SentPhase.OFFERED, host="desk") for one in orders]
     goals = [advance_runs([run], OriginFacts(hosts, (), (), ()))[0].order.goal for run in runs]
     assert goals == [Goal.RUN, Goal.WITHDRAW]
+
+
+@pytest.mark.parametrize(
+    ("broken", "expected"),
+    [("a", ["a", "b"]), ("ab", ["a", "b", "laptop"])],
+    ids=["another GPU", "no other GPU"],
+)
+def test_gpu_that_the_run_cannot_use_counts_as_a_cpu(broken, expected):
+    devices = dict.fromkeys("ab", HostDevice(has_gpu=True)) | {"laptop": HostDevice(cores=8)}
+    hosts = {name: KnownHost(name, HostReport(one)) for name, one in devices.items()}
+    order = RunOrder(AttemptId("laptop", "run", 1), SUBMISSION)
+    run, offered = SentRun(order, 0, HostChoice(needs_gpu=True)), []
+    for _ in range(8):
+        (run,) = advance_runs([run], OriginFacts(hosts, (), (), ()))
+        if run.phase is SentPhase.OFFERED and run.host not in offered:
+            offered.append(run.host)
+        if run.order.needs_gpu and run.host in broken:
+            outcome = AttemptOutcome(Ending.NO_GPU, "cannot use its GPU")
+            ended = HostedAttempt(run.order, HostPhase.ENDED, outcome)
+            hosts[run.host] = KnownHost(run.host, HostReport(devices[run.host], (ended,)))
+    assert (offered, run.order.needs_gpu) == (expected, broken == "a")
+    assert run.placement.notes[0] == "skipped a: it cannot use its GPU"
 
 
 def test_run_waits_while_its_named_host_is_absent():

@@ -281,6 +281,11 @@ class RunHost:
             if attempt.phase is HostPhase.QUEUED:  # its user may be asleep, and relies on it
                 raise
             self._outcomes[attempt.id] = AttemptOutcome(Ending.REFUSED, explained(error))
+            return
+        is_returned = attempt.order.needs_gpu and attempt.phase is HostPhase.RECEIVING
+        if is_returned and prepared.gpu_warning:
+            outcome = AttemptOutcome(Ending.NO_GPU, as_reason(prepared.gpu_warning))
+            self._outcomes[attempt.id] = outcome
         else:
             self._prepared[attempt.id] = prepared
 
