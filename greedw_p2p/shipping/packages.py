@@ -114,6 +114,10 @@ class PackageList(Record, frozen=True):
     has_uv_fallback: bool = False
     """Whether the command began with ``uv run``, which installs the packages if greedw may not."""
 
+    contradicted: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=PACKAGES_MAX)] = ()
+    """The ``declared`` packages whose version is that of the user's environment instead. Any other
+    declared version is a pin, without which the run does not start."""
+
 
 def read_package_list(directory: Path) -> PackageList:
     """Return the package list of an unpacked program; raises DataSetError."""

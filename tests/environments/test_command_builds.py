@@ -134,6 +134,7 @@ def test_impossible_line_costs_only_itself_and_each_difference_is_named(host, in
     report = host.provide(
         "trainer",
         declared=("pywin32==306", "pinned==2", "unreadable"),
+        contradicted=("pinned",),
         dependencies=["tokens==1", "zip==2"],
     )
     assert versions(report, "trainer", "pinned", "tokens") == ["1", "1", "1"]
@@ -142,6 +143,22 @@ def test_impossible_line_costs_only_itself_and_each_difference_is_named(host, in
     assert missing.startswith(
         "lacks pywin32==306, unreadable. The first error was: uv: No solution"
     )
+
+
+def test_pin_that_the_index_lacks_is_an_error_until_the_declaration_changes(host, index):
+    index.add("pinned", "1")
+    with pytest.raises(DataSetError, match="has pinned 1, but the project declares pinned==2"):
+        host.provide("pinned==2", declared=("pinned==2",))
+    assert versions(host.provide("pinned==2", declared=("pinned",)), "pinned") == ["1"]
+
+
+def test_pin_on_a_host_without_permission_is_an_error_until_it_may_install(host, index):
+    install(host.site, "pinned", "1")
+    index.add("pinned", "2")
+    with pytest.raises(DataSetError, match="declares pinned>=2") as refusal:
+        host.provide("pinned==2", declared=("pinned>=2",), may_install=False)
+    assert "greedw up --packages" in refusal.value.hint
+    assert versions(host.provide("pinned==2", declared=("pinned>=2",)), "pinned") == ["2"]
 
 
 def test_conflict_between_the_indexs_packages_makes_none_of_them_newer(host, index):

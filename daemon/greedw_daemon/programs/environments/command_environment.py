@@ -2,7 +2,8 @@
 
 The environment is an overlay on the host's base, so that a working PyTorch is reused. It has only
 its own packages if the base has another Python than the project, or an unsuitable PyTorch. If that
-fails, the overlay serves with a warning, and so does the base itself after that.
+fails, the overlay serves with a warning, and so does the base itself after that. A missing
+import and a violated pin are errors.
 """
 
 import os
@@ -37,7 +38,7 @@ from greedw_daemon.programs.environments.uv_process import UvError
 from greedw_p2p.errors import Cause, DataSetError
 from greedw_p2p.program_errors import install_command
 from greedw_p2p.shipping.accelerators import FRAMEWORK_CHOOSERS, FRAMEWORKS
-from greedw_p2p.shipping.distributions import Inventory, name_of
+from greedw_p2p.shipping.distributions import PYTORCH, Inventory, name_of
 from greedw_p2p.shipping.interpreter import Interpreter
 from greedw_p2p.shipping.packages import PackageList, missing_modules_error
 
@@ -68,7 +69,7 @@ class CommandEnvironment:
         self._failure: DataSetError | None = None
 
     def provide(self) -> BuildReport:
-        """Return the interpreter with the warnings; raises DataSetError if an import is missing."""
+        """Return the interpreter with the warnings; raises DataSetError."""
         change_times = change_times_of(map(os.fsencode, self._base.path))
         provided = _Provided(self._base.python, self._base.inventory)
         if self._session is not None:
@@ -77,6 +78,7 @@ class CommandEnvironment:
         if provided.python != interpreter.python:
             interpreter = interpreter_at(provided.python)
         self._check_imports(interpreter, provided.inventory)
+        self._check_pins(provided)
         if self._failure is not None:
             self._warnings.append(f"could not install the run's packages: {self._failure}")
         is_final = not self._warnings and not is_doubtful(interpreter.prefix)
@@ -116,7 +118,8 @@ class CommandEnvironment:
         inventory = self._base.inventory
         if "torch" not in self._frameworks(inventory) or "torch" not in inventory.versions:
             return True
-        declared = (one for one in map(Requirement, self._listed.declared) if one.name == "torch")
+        kept = PYTORCH & inventory.versions.keys()
+        declared = (one for one in map(Requirement, self._listed.declared) if one.name in kept)
         is_excluded = bool(inventory.unsatisfied(declared, kept=())) and has_public_build(
             inventory, self._gpus
         )
@@ -197,6 +200,31 @@ class CommandEnvironment:
                 str(error), hint=f"{error.hint}\n{PERMISSION_HINT}", cause=error.cause
             )
         raise error
+
+    def _check_pins(self, provided: _Provided) -> None:
+        listed, inventory = self._listed, provided.inventory
+        declared = (for_this_machine(Requirement(one), self._gpus) for one in listed.declared)
+        violated = [
+            one
+            for one in declared
+            if name_of(one) in inventory.versions and name_of(one) not in listed.contradicted
+            if not one.specifier.contains(inventory.versions[name_of(one)], prereleases=True)
+        ]
+        if not violated:
+            return
+        found = ", ".join(f"{one.name} {inventory.versions[name_of(one)]}" for one in violated)
+        pins = list(map(str, violated))
+        text = f"it has {found}, but the project declares {', '.join(pins)}"
+        hint = "Declare a version that it can get, or remove the version from the declaration"
+        if self._session is None:
+            command = install_command(pins, self._base.python)
+            hint = f"Change the declaration, or install that there: {command}\n{PERMISSION_HINT}"
+        elif self._failure is not None and _is_outage(self._failure):
+            hint = _OUTAGE_HINT
+        reasons = (self._failure, *self._warnings, *map(provided.reasons.get, pins))
+        if reason := next(filter(None, reasons), ""):
+            text += f". The installation has failed: {reason}"
+        raise DataSetError(text, hint=hint, cause=Cause.MISSING_PACKAGES)
 
     def _differences(self, provided: _Provided) -> Iterator[str]:
         """Yield the warnings about the packages that the project imports or declares.

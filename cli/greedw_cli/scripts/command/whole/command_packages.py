@@ -66,6 +66,8 @@ class CommandPackages:
         self._replaced = {name_of(one) for one in self._unmet if name_of(one) in yielding}
         """The installed distributions that the declaration replaces with other versions."""
 
+        self._contradicted = set(map(name_of, self._unmet)) - self._replaced
+
     def listed(self) -> PackageList:
         """Return the list for the host."""
         inventory, environment = self._inventory, self._environment
@@ -93,6 +95,7 @@ class CommandPackages:
             unknown=self._unknown_modules()[:PACKAGES_MAX],
             python=environment.python,
             has_uv_fallback=environment.uv is not None,
+            contradicted=tuple(sorted(self._contradicted)[:PACKAGES_MAX]),
         )
 
     def notes(self) -> Iterator[str]:
@@ -160,11 +163,10 @@ class CommandPackages:
         return tuple(sorted(self._code.absent - _WELL_KNOWN.keys()))
 
     def _declared(self) -> Iterator[Requirement]:
-        contradicted = set(map(name_of, self._unmet)) - self._replaced
         for given in self._declaration.requirements:
             requirement = Requirement(str(given))
             name = requirement.name = name_of(given)
-            if name in contradicted:
+            if name in self._contradicted:
                 requirement.specifier = SpecifierSet(f"=={self._inventory.versions[name].public}")
             if name not in self._unindexed and not self._is_machines(name):
                 yield requirement
