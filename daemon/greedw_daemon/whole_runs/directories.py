@@ -39,6 +39,7 @@ from greedw_daemon.store.project_copies import ProjectCopy
 from greedw_daemon.whole_runs.activity import ActivityFile
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
+    LISTINGS_FILE,
     PATHS_FILE,
     PathKind,
     PathList,
@@ -264,6 +265,11 @@ def read_submission(state_dir: Path, submission: Submission) -> tuple[WholeComma
 def read_project(state_dir: Path, submission: Submission) -> PathList:
     """Return a run's snapshot; raises OSError and MalformedMessageError."""
     return PathList.decode(_packed_file(state_dir, submission.project, PATHS_FILE))
+
+
+def read_listings(state_dir: Path, submission: Submission) -> bytes:
+    """Return the order of a snapshot's directories; raises OSError and MalformedMessageError."""
+    return _packed_file(state_dir, submission.project, LISTINGS_FILE)
 
 
 def read_command(state_dir: Path, submission: Submission) -> WholeCommand:

@@ -23,6 +23,9 @@ COMMAND_FILE: Final = ".greedw-command"
 PATHS_FILE: Final = ".greedw-paths"
 """The main files of a run's two programs."""
 
+LISTINGS_FILE: Final = ".greedw-listings"
+"""The order of each directory in a project's program, as ``startup/sitecustomize.py`` reads it."""
+
 RESULTS_DIRECTORY: Final = "greedw-runs"
 """The directory in a project for the results that stay staged, and for replaced files."""
 
@@ -164,6 +167,14 @@ class SharedTraining(Record, frozen=True):
         return self.ranks is not None or bool(json.loads(self.options).get("together"))
 
 
+class UnsentSamples(Record, frozen=True):
+    """A sent list, one of its samples that is not sent, and the values of ``--with`` for them."""
+
+    list: bytes
+    example: bytes
+    places: tuple[bytes, ...]
+
+
 class WholeCommand(Record, frozen=True):
     """The parts of a command that ``LaunchSettings`` lacks.
 
@@ -198,6 +209,7 @@ class WholeCommand(Record, frozen=True):
     options: tuple[str, ...] = ()
     training: SharedTraining | None = None
     given: tuple[bytes, ...] = ()
+    unsent_samples: tuple[UnsentSamples, ...] = ()
 
 
 def sync_paths(paths: Collection[str], top: Path) -> None:

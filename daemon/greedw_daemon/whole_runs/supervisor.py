@@ -72,6 +72,7 @@ class _AttemptSupervisor:
             remembered = self._workspace.fill()
             setup = CommandSetup(files, self._command, self._program, self._paths)
             setup.write_programs(python)
+            setup.write_listings(self._submission)
             arguments = setup.arguments(launch, python, base)
             variables = setup.variables(launch, python, base)
             started = arguments
@@ -93,7 +94,7 @@ class _AttemptSupervisor:
             return AttemptOutcome(Ending.STOPPED)
         signal.signal(signal.SIGTERM, lambda _number, _frame: process.terminate())
         gpu = RepeatedGpuCheck(files.state_dir, self._program, files.outputs[1])
-        remembered.start()
+        remembered.start(self._command.unsent_samples)
 
         def must_end() -> bool:  # a shared training's job would outlive its script
             return self._command.training is None and remembered.is_violated()
