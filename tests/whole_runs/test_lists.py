@@ -4,6 +4,7 @@ import json
 import os
 import pickle
 import shlex
+import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -125,7 +126,7 @@ def test_database_that_cannot_be_translated_is_watched(copy, obstacle):
 def advised(done):
     """Return the options at the end of a run's error."""
     (line,) = (line for line in done.err.splitlines() if line.startswith("error:"))
-    return shlex.split(line[line.index("add --with") :])[1:]
+    return shlex.split(line[line.rindex("add --with") :])[1:]
 
 
 @pytest.mark.slow
@@ -170,6 +171,36 @@ def test_read_of_a_pickled_path_fails_the_run_unless_the_advised_option_names_it
     assert f"it has read my samples.pkl, whose absolute paths of {Path.cwd()}" in done.err
     assert office.run(code, *advised(done)).code == 0
     assert office.run("write('new', ''); os.replace('new', 'old.pkl')").code == 0
+
+
+@pytest.mark.slow
+def test_read_of_a_list_whose_samples_the_host_lacks_fails_until_they_are_sent(office, tmp_path):
+    samples = [tmp_path / f"pictures/{number // 100}/{number}.png" for number in range(300)]
+
+    def create():
+        for path in samples:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
+
+    def run_without_samples(code, *options):
+        """Both daemons see this disk, so the samples vanish while the run is queued."""
+        create()
+        gate = str(len(list(office.gates.iterdir())))
+        office.detach(f"gate('{gate}')")
+        run = office.detach(code, *options)
+        shutil.rmtree(tmp_path / "pictures")
+        office.open(gate)
+        return office.greedw("run", "--attach", run)
+
+    Path("train.txt").write_text("".join(f"{path} 1\n" for path in samples))
+    code = "print(sum(map(os.path.exists, open('train.txt').read().split())))"
+    create()
+    assert office.run(code).out == "300\n"
+    assert run_without_samples("pass").code == 0
+    done = run_without_samples(code)
+    assert (done.code, advised(done)) == (1, ["--with", str(tmp_path / "pictures")])
+    done = run_without_samples(code, *advised(done))
+    assert (done.code, done.out) == (0, "300\n")
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from uv import find_uv_bin
 
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.runs.record import Hosting, RunRecord
-from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.directories import HostedFiles, read_listings
 from greedw_daemon.whole_runs.path_lists import PROCESS_VARIABLES, WholeCommand
 from greedw_daemon.whole_runs.translation import PathTranslator
 from greedw_p2p.record import pack
@@ -22,6 +22,18 @@ from greedw_p2p.shipping.start_variables import encode_start_variables, with_sta
 from greedw_p2p.whole_runs.records import Submission
 
 _TRAINING_MODULE: Final = "greedw_cli.scripts.command.hosted_training"
+_STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().with_name("startup"))
+_LISTINGS_VARIABLE: Final = "_GREEDW_LISTINGS"
+
+_WRAPPER: Final = """\
+#!/bin/sh
+case :$PYTHONPATH: in
+*:{startup}:*) ;;
+*) export PYTHONPATH={startup}"${{PYTHONPATH:+:$PYTHONPATH}}" ;;
+esac
+exec {python} "$@"
+"""
+"""Keeps the order of listings after ``PYTHONPATH=. python``."""
 
 
 class CommandSetup:
@@ -37,10 +49,12 @@ class CommandSetup:
         self._paths = paths
         # A restarted script must have the path of its first start.
         self._programs = program.with_name("bin")
+        self._listings = files.path / "listings"
 
     def write_programs(self, python: str) -> None:
         """Make ``python`` and the origin's console scripts use the run's interpreter."""
-        wrapper = os.fsencode(f'#!/bin/sh\nexec {shlex.quote(python)} "$@"\n')
+        quoted = {"startup": shlex.quote(_STARTUP_DIRECTORY), "python": shlex.quote(python)}
+        wrapper = os.fsencode(_WRAPPER.format(**quoted))
         programs = {
             os.path.basename(os.fsdecode(name)): b"#!/usr/bin/env python\n" + source
             for name, source in self._command.console_scripts.items()
@@ -49,6 +63,11 @@ class CommandSetup:
         for name, content in {**programs, "python": wrapper, "python3": wrapper}.items():
             (self._programs / name).write_bytes(content)
             (self._programs / name).chmod(0o700)
+
+    def write_listings(self, submission: Submission) -> None:
+        """Store the order of the origin's directories for ``startup/sitecustomize.py``."""
+        listings = read_listings(self._files.state_dir, submission)
+        self._listings.write_bytes(os.fsencode(self._paths.root) + listings)
 
     def arguments(self, launch: LaunchSettings, python: str, base: str) -> list[str]:
         """Return the program to start, with its arguments. Without a base, that is ``uv run``."""
@@ -79,8 +98,9 @@ class CommandSetup:
         modules = [self._paths.root + os.fsdecode(one) for one in self._command.search_path]
         if (metadata := self._program / METADATA_DIRECTORY).exists():
             modules.append(str(metadata))
-        if modules := [*filter(None, (given.get("PYTHONPATH"), *modules, os.getenv("PYTHONPATH")))]:
-            variables["PYTHONPATH"] = os.pathsep.join(modules)
+        entries = _STARTUP_DIRECTORY, given.get("PYTHONPATH"), *modules, os.getenv("PYTHONPATH")
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, entries))
+        variables[_LISTINGS_VARIABLE] = str(self._listings)
         if "HF_TOKEN" in launch.credential_names:
             # huggingface_hub.login() would save the token in the cache, over that of the owner.
             variables["HF_TOKEN_PATH"] = str(self._files.path / "token")

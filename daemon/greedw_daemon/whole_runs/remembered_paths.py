@@ -1,7 +1,8 @@
 """Finds the inputs with an absolute path that does not lead to the run's copy.
 
 A checkpoint or a pickled list cannot be translated, and may have the project's path on the origin,
-or that of another copy. A command that reads such a file fails, unless ``--with`` names it.
+or that of another copy. A command that reads such a file fails, unless ``--with`` names it. The
+same holds for a list whose samples were not sent, and which the host lacks.
 
 The kernel reports the reads. Beyond its limits, a file's access time shows them; if the file system
 keeps none, or the file was replaced, it then counts as read.
@@ -26,6 +27,7 @@ from typing import Final
 from greedw_daemon.system.read_watcher import ReadWatcher
 from greedw_daemon.whole_runs.directories import HOSTED
 from greedw_daemon.whole_runs.file_rewriting import DATABASE_HEADER, database_cells
+from greedw_daemon.whole_runs.path_lists import UnsentSamples
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.shipping.exclusions import with_options
 
@@ -114,6 +116,7 @@ class RememberedPaths:
         self._given = given
         self._found: dict[bytes, bytes] = {}
         self._inodes: dict[bytes, int] = {}
+        self._unsent: dict[bytes, UnsentSamples] = {}
         self._has_access_times = True
         self._watcher: ReadWatcher | None = None
 
@@ -124,21 +127,30 @@ class RememberedPaths:
             self._has_access_times = _notes_reads(self._root + name)
         self._found[name] = path
 
-    def start(self) -> None:
+    def start(self, unsent: Iterable[UnsentSamples] = ()) -> None:
         """Count the reads from now on as the command's."""
+        lacking = (one for one in unsent if not os.path.exists(one.example))
+        self._unsent = {one.list: one for one in lacking if one.list not in self._given}
         for given in self._given:
             below = [name for name in self._found if name.startswith(given + b"/")]
             for name in below if len(below) > _NAMED_FILES_MAX else [given]:
                 self._found.pop(name, None)
-        if self._found:
-            self._watcher = ReadWatcher(self._root + name for name in self._found)
+        if names := [*self._unsent, *self._found]:
+            self._watcher = ReadWatcher(self._root + name for name in names)
 
     def is_violated(self) -> bool:
         """Return whether a running command is known to fail, at a bounded cost."""
-        return bool(self._read_among(islice(self._found, _FILES_PER_POLL)))
+        return bool(self._read_among([*self._unsent, *islice(self._found, _FILES_PER_POLL)]))
 
     def error(self) -> str:
         """Return the reason why the run fails, with its remedy; empty if it has read none."""
+        if lists := self._read_among(self._unsent):
+            places = {os.fsdecode(one) for name in lists for one in self._unsent[name].places}
+            return (
+                f"it has read {self._shown(lists[0])}, which lists files that were not sent, such "
+                f"as {os.fsdecode(self._unsent[lists[0]].example)}. If the script does not use "
+                f"them, name the list with --with. To send them, add {with_options(sorted(places))}"
+            )
         if not (read := self._read_among(self._found)):
             return ""
         path = self._found[read[0]]
@@ -160,6 +172,8 @@ class RememberedPaths:
         return sorted(n for n, path in paths if (uses[path] if path in uses else self._is_read(n)))
 
     def _is_read(self, name: bytes) -> bool:
+        if name not in self._inodes:  # a list that cannot be watched
+            return True
         try:
             status = os.lstat(self._root + name)
         except OSError:

@@ -13,12 +13,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_cli import formatting
-from greedw_cli.console import print_stderr
 from greedw_cli.jobs.data_digests import DataDigests
 from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.jobs.program_start import UploadProgress, upload_packed
 from greedw_cli.scripts.command.whole.command_code import CommandCode
 from greedw_cli.scripts.command.whole.earlier_runs import SweepNotes, task_of
+from greedw_cli.scripts.command.whole.listed_samples import find_unsent_samples
 from greedw_cli.scripts.command.whole.project_selection import ProjectSelection, is_machine_path
 from greedw_cli.scripts.command_variables import command_launch, withheld_credentials
 from greedw_cli.scripts.user_command import UserCommand
@@ -30,6 +30,7 @@ from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.whole_runs.command_text import masked_line
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
+    LISTINGS_FILE,
     PATHS_FILE,
     PathKind,
     PathList,
@@ -126,7 +127,9 @@ class PackedRun:
         return masked_line(self._options.typed, secrets)
 
     def check(self, hosts: Sequence[ListedHost], notes: SweepNotes) -> None:
-        """List the files, and refuse a project that no other host accepts."""
+        """List the files, and refuse a project that is incomplete or too large for other hosts."""
+        self._files.check_settings(self._sources, self._options.typed)
+        self._files.check_data()
         others = (host for host in hosts if not host.is_local)
         best = max(others, key=lambda host: host.device.accepted_bytes, default=None)
         if best is not None and self._files.nbytes > best.device.accepted_bytes:
@@ -145,8 +148,6 @@ class PackedRun:
             notes.show(f"Packages from: {self._code.origin}")
         for note in self._notes(hosts):
             notes.show(f"note: {note}")
-        for warning in self._files.warnings():
-            print_stderr(f"warning: {warning}")
         if self._code.scripts:
             main = os.fsdecode(self._code.scripts[0])
             if os.path.realpath(main) not in self._files.sizes and not is_machine_path(main):
@@ -163,7 +164,9 @@ class PackedRun:
             sendable = {PathKind.FILE, PathKind.DIRECTORY, PathKind.LINK}
             sent = {path: state for path, state in states.items() if state.kind in sendable}
             self._add_frame(sent)
-            packed, manifest, paths = _packed_list(PathList.of(sent.values()))
+            packed, manifest, paths = _packed_list(
+                PathList.of(sent.values()), self._files.listings()
+            )
         upload_packed(client, packed, manifest, paths.__getitem__)
         return StoredBytes(bundle.digest_of(packed), len(packed))
 
@@ -268,6 +271,7 @@ class PackedRun:
             options=self._options.flags,
             training=self._options.training,
             given=tuple(os.fsencode(os.path.realpath(one)) for one in self._options.extra),
+            unsent_samples=tuple(find_unsent_samples(self._files.sizes, self._files.is_unsent)),
         )
 
     def _literals(self) -> list[str]:
@@ -310,14 +314,14 @@ class PackedRun:
                 )
 
 
-def _packed_list(listed: PathList) -> tuple[bytes, DataManifest, dict[str, str]]:
+def _packed_list(listed: PathList, listings: bytes) -> tuple[bytes, DataManifest, dict[str, str]]:
     """Return a project's program, its manifest, and the path for each name in that."""
     # The store's names have limits that a user's paths need not meet, and serve only messages.
     files = {f"{os.path.basename(one[0])} ({n})": one for n, one in enumerate(listed.files())}
     manifest = DataManifest(
         tuple(ManifestFile(os.fsencode(name), content) for name, (_, content) in files.items())
     )
-    contents = {PATHS_FILE: pack(listed), MANIFEST_FILE: pack(manifest)}
+    contents = {PATHS_FILE: pack(listed), MANIFEST_FILE: pack(manifest), LISTINGS_FILE: listings}
     packed = bundle.pack(bundle.Bundle(PATHS_FILE, contents))
     return packed, manifest, {name: path for name, (path, _) in files.items()}
 

@@ -7,6 +7,8 @@ Rules:
    give another result.
 2. A link stays a link, and its target is sent too. An ignored target is the host's own path.
 3. Nothing is omitted for its size.
+4. A run that would lack a part of a data set, or a file such as ``.env`` that it loads, is refused
+   until ``--with`` or ``.greedwignore`` decides.
 
 Each submission walks the whole project, so an unchanged file costs one system call.
 """
@@ -14,16 +16,17 @@ Each submission walks the whole project, so an unchanged file costs one system c
 import os
 import stat
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from greedw_cli import formatting
+from greedw_cli.scripts.command.whole.settings_files import find_settings_files
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.shipping.credentials import CredentialCheck
-from greedw_p2p.shipping.exclusions import Omission, PathExclusions, reduced_data_warning
+from greedw_p2p.shipping.exclusions import Omission, PathExclusions, with_options
 from greedw_p2p.shipping.file_layout import is_below, is_within
 from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.shipping.manifest import DATA_FILES_MAX
@@ -37,6 +40,7 @@ _GIT_NAMES: Final = frozenset({".git", ".gitattributes", ".gitignore", ".gitkeep
 """Most projects have these, and few commands need them, so their omission is not listed."""
 
 _LARGEST_SHOWN: Final = 5
+_ADVISED_MAX: Final = 10
 
 
 class ProjectSelection:
@@ -62,6 +66,9 @@ class ProjectSelection:
 
         self._links: dict[str, str] = {}
         """The link in the project for each target outside of it."""
+
+        self._entries: dict[str, list[str]] = {}
+        """Each directory's listing."""
 
         self._add(project, "", os.lstat(project), is_given=False)
 
@@ -98,6 +105,11 @@ class ProjectSelection:
             self._links[target] + path.removeprefix(target), follows=False
         )
 
+    def is_unsent(self, path: str) -> bool:
+        """Return whether a path misses the copy, although the user has not left it to the host."""
+        is_sent = is_below(path, self.places) or is_below(path, self.aliases)
+        return not (is_sent or is_machine_path(path) or self._is_blocked_by_user(path))
+
     @property
     def nbytes(self) -> int:
         """The total size of the files."""
@@ -132,13 +144,64 @@ class ProjectSelection:
                 groups[reason].append(self._shown(path))
         return (f"{format_names(names)} ({reason})" for reason, names in groups.items())
 
-    def warnings(self) -> Iterator[str]:
-        """Yield a warning for each reason for which a data set lacks files."""
-        groups = defaultdict[Omission, list[str]](list)
-        for path, reason, name in self._unsent():
-            if self._exclusions.reduces_data(path, name, reason):
-                groups[reason].append(self._shown(path))
-        return (reduced_data_warning(paths, reason) for reason, paths in groups.items())
+    def listings(self) -> bytes:
+        """Return the content of ``LISTINGS_FILE``."""
+        fields = [""]
+        for directory, entries in self._entries.items():
+            prefix = os.path.join(directory, "")
+            if len(sent := [entry for entry in entries if prefix + entry in self.sizes]) > 1:
+                fields += directory, os.sep.join(sent)
+        return os.fsencode("\0".join(fields))
+
+    def check_settings(self, sources: Mapping[str, bytes], words: Sequence[str]) -> None:
+        """Raise ProgramError if the command loads a file such as ``.env`` that is not sent."""
+        found = find_settings_files(sources, words, self._omitted)
+        unsent = (one for one in found if os.path.realpath(one) not in self.sizes)
+        if paths := [one for one in unsent if not self._is_blocked_by_user(one)]:
+            names = list(map(self._shown, paths))
+            raise ProgramError(
+                f"the command may load its settings from {format_names(names)}, which is not sent "
+                "because it may have credentials",
+                hint=f"To run without it, list it in {IGNORE_FILE}. To send it, add "
+                f"{with_options(names)}",
+            )
+
+    def check_data(self) -> None:
+        """Raise ProgramError if a data set lacks files. The selection is then unusable."""
+        if not (lacking := self._lacking_data()):
+            return
+        reason = next(iter(lacking.values()))
+        paths = [path for path, one in lacking.items() if one is reason]
+        names = list(map(self._shown, paths))
+        remedy = "Otherwise make them readable"
+        if reason is not Omission.UNUSABLE:
+            remedy = f"If they are data, add {with_options(map(self._shown, self._advised(paths)))}"
+        raise ProgramError(
+            f"the data is incomplete, because it lacks {format_names(names)} ({reason})",
+            hint=f"If the run does not need them, list them in {IGNORE_FILE}. {remedy}",
+        )
+
+    def _lacking_data(self) -> dict[str, Omission]:
+        return {
+            path: reason
+            for path, reason, name in self._unsent()
+            if self._exclusions.reduces_data(path, name, reason)
+            if os.path.isfile(path) or (os.path.isdir(path) and not path.endswith("/lost+found"))
+        }
+
+    def _advised(self, paths: Sequence[str]) -> list[str]:
+        """Return the values of ``--with`` that send some files. For many, try their directory."""
+        if len(paths) <= _ADVISED_MAX or not os.path.isdir(top := os.path.commonpath(paths)):
+            return list(paths)
+        if is_within(self._project, top):
+            return list(paths)
+        self.add_named(top, is_given=True)
+        rest = [path for path in paths if path not in self.sizes]
+        return [top, *rest] if len(rest) < len(paths) else rest
+
+    def _is_blocked_by_user(self, path: str) -> bool:
+        directories = (os.path.join(one, "") for one in Path(path).parents)
+        return any(map(self.is_ignored, (path, *directories)))
 
     def _unsent(self) -> Iterator[tuple[str, Omission, str]]:
         # The command is more likely to need a file of its own than one of a tool.
@@ -213,7 +276,8 @@ class ProjectSelection:
         self.sizes[path] = None
         if stat.S_ISDIR(status.st_mode):
             prefix, name_prefix = os.path.join(path, ""), os.path.join(name, "")
-            for entry in sorted(os.listdir(path)):
+            self._entries[path] = os.listdir(path)
+            for entry in sorted(self._entries[path]):
                 if entry not in _UNLISTED:
                     self._visit(prefix + entry, name_prefix + entry, is_given=is_given)
         elif stat.S_ISLNK(status.st_mode) and os.path.exists(path):

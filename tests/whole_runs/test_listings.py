@@ -1,0 +1,101 @@
+"""Python's directory listings on a host have the order of home."""
+
+import ast
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from greedw_daemon.whole_runs.startup import sitecustomize
+from tests.environments.conftest import other_python
+
+CLASSES = ["tulip", "daisy", "rosé", "aster", "lily", "iris"]
+LISTINGS = """\
+import glob, os, pathlib, pickle, shutil, subprocess, sys
+child = [sys.executable, "-c", "import os; print(*os.listdir('data'))"]
+with os.scandir("data") as entries:
+    scanned = [entry.name for entry in entries]
+for names in (
+    os.listdir("data"),
+    scanned,
+    os.listdir(os.open("data", os.O_RDONLY)),
+    map(os.fsdecode, os.listdir(b"link/")),
+    pickle.loads(pickle.dumps(os.listdir))(pathlib.Path("data").absolute()),
+    map(os.path.basename, glob.glob("data/*")),
+    (path.name for path in pathlib.Path("data").iterdir()),
+    (path.name for path in pathlib.Path("data").glob("*")),
+    next(os.walk("data"))[1],
+    os.fsdecode(subprocess.check_output(child)).split(),
+    os.fsdecode(subprocess.check_output(child, env={"PYTHONPATH": ".", "PYTHONUTF8": "1"})).split(),
+):
+    print(*names)
+assert shutil.rmtree.avoids_symlink_attacks
+"""
+
+
+@pytest.fixture
+def hooked(tmp_path):
+    """Return a function that runs code with the hook, and returns its distinct lines."""
+    project = tmp_path.resolve() / "project"
+    for name in CLASSES:
+        (project / "data" / name).mkdir(parents=True)
+    (project / "link").symlink_to("data")
+    (tmp_path / "own").mkdir()
+    fields = str(project.parent), "/project/data", "/".join(CLASSES)
+    (tmp_path / "listings").write_bytes(os.fsencode("\0".join(fields)))
+    search_path = os.pathsep.join([os.path.dirname(sitecustomize.__file__), str(tmp_path / "own")])
+    variables = {"PYTHONPATH": search_path, "_GREEDW_LISTINGS": str(tmp_path / "listings")}
+
+    def hooked(code, python=sys.executable):
+        command, environment = [python, "-c", code], os.environ | variables
+        output = subprocess.check_output(command, cwd=project, env=environment, timeout=60)
+        return set(output.decode().splitlines())
+
+    return hooked
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_other", [False, True], ids=["own Python", "other Python"])
+def test_every_kind_of_listing_has_the_recorded_order(hooked, is_other):
+    python = other_python()[0] if is_other else sys.executable
+    assert hooked(LISTINGS, python) == {" ".join(CLASSES)}
+
+
+def test_new_entries_come_last_and_removed_ones_are_absent(hooked):
+    code = "import os; os.chdir('data'); os.rmdir('tulip'); os.mkdir('b'); os.mkdir('a')"
+    assert hooked(f"{code}; print(*os.listdir())") == {" ".join([*CLASSES[1:], "a", "b"])}
+
+
+def test_users_own_sitecustomize_runs_and_the_hook_leaves_the_path(hooked, tmp_path):
+    (tmp_path / "own/sitecustomize.py").write_text("OWN = 1")
+    code = "import sitecustomize, sys; print(sitecustomize.OWN, sys.path[1])"
+    assert hooked(code) == {f"1 {tmp_path / 'own'}"}
+
+
+def test_hook_imports_only_modules_that_python_3_7_has_loaded():
+    module = ast.parse(Path(sitecustomize.__file__).read_text(), feature_version=(3, 7))
+    imports = [ast.unparse(one) for one in module.body if isinstance(one, ast.Import)]
+    assert imports == ["import os", "import sys"]
+
+
+@pytest.fixture
+def memory_project(office, monkeypatch):
+    """Enter a project on tmpfs, whose order is that of creation or its reverse."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        monkeypatch.chdir(directory)
+        yield
+
+
+@pytest.mark.slow
+def test_run_has_the_order_of_home_also_behind_a_shell(office, memory_project):
+    for name in CLASSES:
+        Path("data", name).mkdir(parents=True)
+    Path("link").symlink_to("data")
+    Path("listings.py").write_text(LISTINGS)
+    expected = " ".join(os.listdir("data"))
+    for words in (["listings.py"], ["sh", "-c", "PYTHONPATH=. python listings.py"]):
+        done = office.greedw("run", "--on", "desk", *words)
+        assert (done.code, set(done.out.splitlines())) == (0, {expected}), done.err
