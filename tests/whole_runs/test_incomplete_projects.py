@@ -84,13 +84,13 @@ def test_loader_without_a_file_or_with_an_environment_of_that_name_is_no_error()
     [
         ("data/.{}.json", "[1]", 1),
         ("data/.{}.json", "[1]", 12),
-        ("data/0{}.json", '{"password": "Xk29!fjq0zLm"}', 12),
+        ("data/user-{}.json", '{"password": "hunter2"}', 12),
     ],
 )
 def test_incomplete_data_must_be_sent_or_ignored(name, text, count):
     for number in range(5):
         write(f"data/{number}.json", "[1]")
-    names = {name.format(number) for number in range(count)}
+    names = {name.format(letter) for letter in "abcdefghijkl"[:count]}
     for one in names:
         write(one, text)
     with pytest.raises(ProgramError, match="the data is incomplete") as refusal:

@@ -32,7 +32,7 @@ class Demand:
 
     Attributes:
         constraints: the versions of dependencies, as far as they are possible.
-        is_for_command: whether the environment serves a whole run, in which greedw does not run.
+        is_for_command: whether the environment serves a whole run, which does not import greedw.
         extras: the packages to add if the index has a wheel of exactly that version.
         has_gpu_extras: whether JAX and TensorFlow get their packages for the machine's GPU.
         overrides: the versions that hold even if a package excludes them.
