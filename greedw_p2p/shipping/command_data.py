@@ -19,6 +19,7 @@ from greedw_p2p.shipping.absolute_paths import ABSOLUTE_BYTES_MAX
 from greedw_p2p.shipping.exclusions import PathExclusions, is_environment, is_hidden_or_generated
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.file_selection import parents_of
+from greedw_p2p.shipping.hosted_scripts import watched_files
 from greedw_p2p.shipping.project_files import (
     is_foreign,
     is_general_directory,
@@ -89,6 +90,7 @@ class _DataSelector:
         self._exclusions = exclusions
         self._named: set[str] = set()
         self._given: set[str] = set()
+        self._watched = watched_files()
 
     def add_named(self, named: Iterable[str], given: Iterable[str]) -> None:
         """Record the paths to which other rules apply."""
@@ -109,6 +111,8 @@ class _DataSelector:
                 self.sizes.update(one for one in found.items() if self._may_send(one[0], top))
 
     def _may_send(self, path: str, top: str) -> bool:
+        if self._watched and os.path.realpath(path) in self._watched:
+            return False
         name = path.removeprefix(top).lstrip(os.sep)
         try:
             status = os.stat(path)

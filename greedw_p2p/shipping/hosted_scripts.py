@@ -5,10 +5,14 @@ Such a script is in a copy of its project, and its output is read on the submitt
 
 import os
 import re
+from contextlib import suppress
 from typing import Final
 
 HOST_VARIABLE: Final = "_GREEDW_HOST"
 """The variable with the host's name, in all processes of a hosted script's run."""
+
+WATCHED_VARIABLE: Final = "_GREEDW_WATCHED"
+"""Names the file with the paths of ``watched_files``, separated by NUL."""
 
 _COPY_ROOT: Final = re.compile(r".*?/hosted/projects/copy-[0-9a-f]{12}/files(?=/|\Z)", re.DOTALL)
 
@@ -21,6 +25,13 @@ def is_hosted() -> bool:
 def script_machine() -> str:
     """Return the words for the script's machine, in a message to the script's user."""
     return os.environ.get(HOST_VARIABLE, "this machine")
+
+
+def watched_files() -> set[str]:
+    """Return the inputs whose reading fails the run, so that greedw must not send them unasked."""
+    with suppress(OSError), open(os.environ.get(WATCHED_VARIABLE, ""), "rb") as file:
+        return set(os.fsdecode(file.read()).split("\0"))
+    return set()
 
 
 def copy_root(path: str) -> str:
