@@ -73,6 +73,7 @@ class _AttemptSupervisor:
             setup = CommandSetup(files, self._command, self._program, self._paths)
             setup.write_programs(python)
             setup.write_listings(self._submission)
+            setup.write_watched(remembered.start(self._command.unsent_samples))
             arguments = setup.arguments(launch, python, base)
             variables = setup.variables(launch, python, base)
             started = arguments
@@ -94,7 +95,6 @@ class _AttemptSupervisor:
             return AttemptOutcome(Ending.STOPPED)
         signal.signal(signal.SIGTERM, lambda _number, _frame: process.terminate())
         gpu = RepeatedGpuCheck(files.state_dir, self._program, files.outputs[1])
-        remembered.start(self._command.unsent_samples)
 
         def must_end() -> bool:  # a shared training's job would outlive its script
             return self._command.training is None and remembered.is_violated()
