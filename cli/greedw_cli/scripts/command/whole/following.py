@@ -280,6 +280,8 @@ class WholeRunFollower(Follower):
         if outcome.exit_code is None:
             if receipt:
                 print_stderr(receipt)
+            if outcome.ending is Ending.EXITED and outcome.results is not None:
+                hint = ""  # the reason has the remedy, and a resume would fail again
             is_stopped = outcome.ending is Ending.STOPPED
             state = "is stopped" if is_stopped else f"has failed on {host}: {outcome.reason}"
             raise DaemonError(f"the run {self._id} {state}", hint=hint)
