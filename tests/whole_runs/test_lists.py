@@ -51,7 +51,9 @@ FORMS = {
     "marked.csv": lambda top: f"{top}/a.png;1\r{top}/new.png;2".encode("utf-8-sig"),
     "wide.txt": lambda top: f"{top}/a.png\t1\r\n".encode("utf-16"),
     "latin.tsv": lambda top: b"caf\xe9 au lait\t%b/stem\n" % top.encode(),
-    "wav.scp": lambda top: f"utt1 {top}/a.png\nfirst speaker {top}/a.png 3\n".encode(),
+    "wav.scp": lambda top: (
+        f"utt1 {top}/a.png\nthe first speaker {top}/a.png\ntest cat {top}/b 3\n".encode()
+    ),
     "no-suffix": lambda top: f"{top} 1\n".encode(),
     "large.json": lambda top: json.dumps([f"{top}/a.png"] * 5000).encode(),
     "pandas.jsonl": lambda top: json.dumps({"file": f"{top}/a"}).replace("/", "\\/").encode(),
@@ -169,6 +171,7 @@ def test_read_of_a_pickled_path_fails_the_run_unless_the_advised_option_names_it
     done = office.run(code)
     assert done.code == 1
     assert f"it has read my samples.pkl, whose absolute paths of {Path.cwd()}" in done.err
+    assert "greedw resume" not in done.err
     assert office.run(code, *advised(done)).code == 0
     assert office.run("write('new', ''); os.replace('new', 'old.pkl')").code == 0
 
@@ -201,6 +204,15 @@ def test_read_of_a_list_whose_samples_the_host_lacks_fails_until_they_are_sent(o
     assert (done.code, advised(done)) == (1, ["--with", str(tmp_path / "pictures")])
     done = run_without_samples(code, *advised(done))
     assert (done.code, done.out) == (0, "300\n")
+
+
+@pytest.mark.slow
+def test_ranks_do_not_fail_for_a_pickled_path_that_only_greedw_would_send(office):
+    pytest.importorskip("torch")
+    Path("old.pkl").write_bytes(pickle.dumps([os.path.abspath("clip.wav")]))
+    Path("ranks.py").write_text("import torch.distributed as d\nd.init_process_group('gloo')")
+    done = office.greedw("run", "--on", "desk,laptop", "--ranks", "desk=1,laptop=1", "ranks.py")
+    assert done.code == 0, done.err
 
 
 @pytest.mark.slow

@@ -94,8 +94,10 @@ def found_in(directory, project=PROJECT):
         (f"{PROJECT}-2/out/a", ""),
         (f"{PROJECT}s/out/a", ""),
         ("out/a", ""),
+        (f"{PROJECT}/models/net.py", ""),
+        (f"{OTHER_ROOT}{PROJECT}/net.py", ""),
     ],
-    ids=["origin", "own", "other", "earlier", "suffix", "plural", "relative"],
+    ids=["origin", "own", "other", "earlier", "suffix", "plural", "relative", "source", "its copy"],
 )
 def test_search_finds_only_paths_that_miss_this_copy(tmp_path, write, path, expected):
     write(tmp_path, path)
@@ -124,6 +126,11 @@ def test_search_reads_the_ends_of_a_large_file(tmp_path, monkeypatch, before, af
     monkeypatch.setattr(remembered_paths, "_END_BYTES", 100)
     (tmp_path / "model.pt").write_bytes(bytes(before) + f"{PROJECT}/a".encode() + bytes(after))
     assert found_in(tmp_path) == expected
+
+
+def test_search_omits_compiled_programs(tmp_path):
+    (tmp_path / "simulator").write_bytes(f"\x7fELF\0{PROJECT}/main.c".encode())
+    assert found_in(tmp_path) == ""
 
 
 def test_search_omits_images(tmp_path):

@@ -17,6 +17,7 @@ from greedw_daemon.whole_runs.path_lists import PROCESS_VARIABLES, WholeCommand
 from greedw_daemon.whole_runs.translation import PathTranslator
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.file_layout import METADATA_DIRECTORY, is_within
+from greedw_p2p.shipping.hosted_scripts import WATCHED_VARIABLE
 from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.start_variables import encode_start_variables, with_start_variables
 from greedw_p2p.whole_runs.records import Submission
@@ -50,6 +51,7 @@ class CommandSetup:
         # A restarted script must have the path of its first start.
         self._programs = program.with_name("bin")
         self._listings = files.path / "listings"
+        self._watched = files.path / "watched"
 
     def write_programs(self, python: str) -> None:
         """Make ``python`` and the origin's console scripts use the run's interpreter."""
@@ -68,6 +70,11 @@ class CommandSetup:
         """Store the order of the origin's directories for ``startup/sitecustomize.py``."""
         listings = read_listings(self._files.state_dir, submission)
         self._listings.write_bytes(os.fsencode(self._paths.root) + listings)
+
+    def write_watched(self, paths: Sequence[bytes]) -> None:
+        """Store the inputs that a shared training must not read by itself."""
+        if self._command.training is not None:
+            self._watched.write_bytes(b"\0".join(paths))
 
     def arguments(self, launch: LaunchSettings, python: str, base: str) -> list[str]:
         """Return the program to start, with its arguments. Without a base, that is ``uv run``."""
@@ -101,6 +108,7 @@ class CommandSetup:
         entries = _STARTUP_DIRECTORY, given.get("PYTHONPATH"), *modules, os.getenv("PYTHONPATH")
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, entries))
         variables[_LISTINGS_VARIABLE] = str(self._listings)
+        variables[WATCHED_VARIABLE] = str(self._watched)
         if "HF_TOKEN" in launch.credential_names:
             # huggingface_hub.login() would save the token in the cache, over that of the owner.
             variables["HF_TOKEN_PATH"] = str(self._files.path / "token")

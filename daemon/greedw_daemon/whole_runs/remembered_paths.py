@@ -40,11 +40,18 @@ _UNSEARCHED: Final = (
 )  # fmt: skip
 """A path in these files only describes how they were made."""
 
+_PROGRAM_HEADER: Final = b"\x7fELF"
 _NOTED_FILES_MAX: Final = 4
 _NAMED_FILES_MAX: Final = 20
 """More such files in a directory are samples, for which ``--with`` may name that directory."""
 
-_ANY_ROOT: Final = re.compile(rb"/%b/(?:projects/[\w-]+|[\w-]+\.\w+)/files(?=/)" % HOSTED.encode())
+_SOURCE_FILE: Final = re.compile(rb"/[\w/.@+-]{1,400}?\.py")
+"""Exported models and pickled functions name their source only for tracebacks."""
+
+_ANY_ROOT: Final = re.compile(
+    rb"/%b/(?:projects/[\w-]+|[\w-]+\.\w+)/files(?=/)(?!%b)"
+    % (HOSTED.encode(), _SOURCE_FILE.pattern)
+)
 _PATH_CHARACTER: Final = re.compile(rb"[\w.~})-]")
 _NAME_CHARACTER: Final = re.compile(rb"[\w.@+-]")
 _PICKLED_SEPARATOR: Final = re.compile(rb"(?s)(?:\x94|q.|r....)(?:\x8c.|X.\0\0\0)")
@@ -71,6 +78,8 @@ class PathSearch:
         if not is_searched(path):
             return b""
         content = _read_ends(path)
+        if content.startswith(_PROGRAM_HEADER):
+            return b""
         if not is_translated:
             return self._find_in(content) or self._find_in_path_objects(content)
         if not content.startswith(DATABASE_HEADER):
@@ -127,16 +136,17 @@ class RememberedPaths:
             self._has_access_times = _notes_reads(self._root + name)
         self._found[name] = path
 
-    def start(self, unsent: Iterable[UnsentSamples] = ()) -> None:
-        """Count the reads from now on as the command's."""
+    def start(self, unsent: Iterable[UnsentSamples] = ()) -> list[bytes]:
+        """Count the reads from now on as the command's, and return the watched paths."""
         lacking = (one for one in unsent if not os.path.exists(one.example))
         self._unsent = {one.list: one for one in lacking if one.list not in self._given}
         for given in self._given:
             below = [name for name in self._found if name.startswith(given + b"/")]
             for name in below if len(below) > _NAMED_FILES_MAX else [given]:
                 self._found.pop(name, None)
-        if names := [*self._unsent, *self._found]:
-            self._watcher = ReadWatcher(self._root + name for name in names)
+        if paths := [self._root + name for name in (*self._unsent, *self._found)]:
+            self._watcher = ReadWatcher(paths)
+        return paths
 
     def is_violated(self) -> bool:
         """Return whether a running command is known to fail, at a bounded cost."""
@@ -245,7 +255,8 @@ def _escaped(path: bytes) -> bytes:
 
 def _has_path(content: bytes, path: bytes) -> bool:
     for start in _positions(content, path):
-        if _NAME_CHARACTER.match(content, start + len(path)):
+        end = start + len(path)
+        if _NAME_CHARACTER.match(content, end) or _SOURCE_FILE.match(content, end):
             continue
         # In a binary file, the byte before a path is a length, or belongs to another field.
         if not (start and _PATH_CHARACTER.match(content, start - 1)) or b"\0" in content[:512]:

@@ -23,7 +23,9 @@ _LIST_START: Final = r"(?:(?<![\w./~})\\-])|(?<=//)|(?<=\\/\\/)|(?<=\\[nt]))"
 _LIST_END: Final = r"(?![\w.@+{*-]| [\w(][^\s/]*\\?/)"
 """A label may follow a path, but ``project copy/a`` is another directory."""
 
-_SENTENCE: Final = re.compile(r"""[\s"'(][^\W\d_]+[,:]? [^\W\d_]+ \Z""")
+_WORD: Final = r"[^\W\d_]+"
+_WORDS_BEFORE: Final = re.compile(rf"""[\s"'(]({_WORD},? )?{_WORD}[,:]? {_WORD} \Z""")
+_WORDS_AFTER: Final = re.compile(rf",? {_WORD} {_WORD}")
 _SENTENCE_CHARS: Final = 64
 _REST: Final = re.compile(r"(?:\\?/[\w.@+-]*)*")
 
@@ -95,12 +97,8 @@ class PathTranslator:
     def _list_to_copy(self, text: str) -> str:
         def translated(place: re.Match[str]) -> str:
             copy, start = self._listed[place[0]], place.start()
-            if start and text[start - 1] == " " and _is_in_sentence(text, start):
-                rest = _REST.match(text, place.end())
-                assert rest is not None, "the pattern matches an empty text"
-                if not os.path.isfile((copy + rest[0]).replace("\\/", "/").rstrip(".")):
-                    return place[0]
-            return copy
+            is_text = text[start - 1 : start] == " " and _is_prose(text, place, copy)
+            return place[0] if is_text else copy
 
         return self._list_pattern.sub(translated, text)
 
@@ -144,6 +142,12 @@ def _spellings(path: str) -> tuple[str, ...]:
     return path, escaped, *slashes, quote(os.fsencode(path))
 
 
-def _is_in_sentence(text: str, start: int) -> bool:
-    """Return whether two words precede a position in its field."""
-    return bool(_SENTENCE.search(" " + text[max(start - _SENTENCE_CHARS, 0) : start]))
+def _is_prose(text: str, place: re.Match[str], copy: str) -> bool:
+    """Return whether a path is in a sentence, and names no file. A list may have two labels."""
+    before = _WORDS_BEFORE.search(
+        " " + text[max(place.start() - _SENTENCE_CHARS, 0) : place.start()]
+    )
+    rest = _REST.match(text, place.end())
+    if not (before and rest and (before[1] or _WORDS_AFTER.match(text, rest.end()))):
+        return False
+    return not os.path.isfile((copy + rest[0]).replace("\\/", "/").rstrip("."))
