@@ -59,7 +59,12 @@ def whole(given=(), named=()):
         for path in (*given, *named):
             selection.add_named(os.path.abspath(path), is_given=path in given)
     files = {os.path.relpath(path) for path, size in selection.sizes.items() if size is not None}
-    return Selected(files, " ".join(selection.omissions()), " ".join(selection.warnings()))
+    notes = " ".join(selection.omissions())
+    try:
+        selection.check_data()
+    except ProgramError as refusal:
+        return Selected(files, notes, refusal.hint)
+    return Selected(files, notes)
 
 
 def program(given=(), named=(), **uses):
