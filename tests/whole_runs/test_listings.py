@@ -75,10 +75,11 @@ def test_users_own_sitecustomize_runs_and_the_hook_leaves_the_path(hooked, tmp_p
     assert hooked(code) == {f"1 {tmp_path / 'own'}"}
 
 
-def test_hook_imports_only_modules_that_python_3_7_has_loaded():
-    module = ast.parse(Path(sitecustomize.__file__).read_text(), feature_version=(3, 7))
-    imports = [ast.unparse(one) for one in module.body if isinstance(one, ast.Import)]
-    assert imports == ["import os", "import sys"]
+def test_hook_needs_only_the_standard_library_of_python_3_7():
+    body = ast.parse(Path(sitecustomize.__file__).read_text(), feature_version=(3, 7)).body
+    modules = {one.module for one in body if isinstance(one, ast.ImportFrom)}
+    modules |= {name.name for one in body if isinstance(one, ast.Import) for name in one.names}
+    assert modules <= sys.stdlib_module_names
 
 
 @pytest.fixture

@@ -86,7 +86,9 @@ class PathSearch:
             return self._find_in(content, is_text=True)
         if found := self._find_in(content):
             with suppress(sqlite3.Error):  # the unused parts of pages keep deleted values
-                return next(filter(None, map(self._find_in_cell, database_cells(path))), b"")
+                return next(
+                    (one for one in map(self._find_in_cell, database_cells(path)) if one), b""
+                )
         return found
 
     def _find_in_cell(self, cell: str | bytes) -> bytes:
@@ -214,7 +216,7 @@ def note_on_results(files: Iterable[tuple[str, str]]) -> str:
 
 
 def _advice(name: bytes, path: bytes) -> str:
-    place = "with --on for the device that has written it" if path == _ANOTHER_COPY else "here"
+    place = "on the device that has written it" if path == _ANOTHER_COPY else "without --on"
     if name.endswith(b".ckpt"):
         return f"Lightning would forget its best checkpoint, so resume {place}"
     return f"Run the command {place}, or store relative paths, or let a run on this host create it"
@@ -238,7 +240,8 @@ def _unpacked_start(path: str) -> bytes:
     suffix = os.path.splitext(path)[1]
     if opener := {".bz2": bz2.BZ2File, ".gz": gzip.GzipFile, ".xz": lzma.LZMAFile}.get(suffix):
         with opener(path) as file:
-            return b"\0" + file.read(_UNPACKED_BYTES)
+            start: bytes = file.read(_UNPACKED_BYTES)
+        return b"\0" + start
     if suffix not in {".npz", ".xlsx", ".zip"}:
         return b""
     parts = [b""]

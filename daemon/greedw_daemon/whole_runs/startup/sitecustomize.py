@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib import import_module
 
 TYPE_CHECKING = False  # importing typing would delay each process
 if TYPE_CHECKING:
@@ -88,13 +89,15 @@ class _Listing:
 
 def _pass_to_child(event: str, arguments: tuple[Any, ...]) -> None:
     """Keep this module for a program that gets another ``PYTHONPATH`` or its own variables."""
-    if event == "subprocess.Popen":
-        variables = os.environ if arguments[3] is None else arguments[3]
-        if variables is os.environ or (isinstance(variables, dict) and b"PATH" not in variables):
-            path = os.fsdecode(variables.get("PYTHONPATH", ""))
-            if _DIRECTORY not in path.split(os.pathsep):
-                variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_DIRECTORY, path]))
-            variables.setdefault(_VARIABLE, _FILE)
+    if event != "subprocess.Popen":
+        return
+    variables: Any = os.environ if arguments[3] is None else arguments[3]
+    is_text_mapping = variables.__class__ is dict and b"PATH" not in variables
+    if is_text_mapping or variables is os.environ:
+        path = os.fsdecode(variables.get("PYTHONPATH", ""))
+        if _DIRECTORY not in path.split(os.pathsep):
+            variables["PYTHONPATH"] = os.pathsep.join(filter(None, [_DIRECTORY, path]))
+        variables.setdefault(_VARIABLE, _FILE)
 
 
 def _install() -> None:
@@ -116,7 +119,7 @@ def _start() -> None:
         _install()
     own = sys.modules.pop(__name__)
     try:
-        __import__(__name__)  # the module that this one hides
+        import_module(__name__)  # the module that this one hides
     except ImportError as error:
         if error.name != __name__:
             raise

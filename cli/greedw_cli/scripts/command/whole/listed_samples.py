@@ -39,7 +39,7 @@ def find_unsent_samples(
         with suppress(OSError):
             paths = _paths_in(name)
             tested = {*paths[:: len(paths) // _PATHS_MAX + 1], *paths[-1:]}
-            samples = sorted(filter(is_unsent, filter(None, map(_existing_file, tested))))
+            samples = sorted(one for one in map(_existing_file, tested) if one and is_unsent(one))
             if len(samples) >= _SAMPLES_MIN:
                 places = tuple(map(os.fsencode, _places_of(samples)))
                 yield UnsentSamples(os.fsencode(name), os.fsencode(samples[0]), places)

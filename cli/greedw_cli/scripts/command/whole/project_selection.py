@@ -170,14 +170,14 @@ class ProjectSelection:
         """Raise ProgramError if a data set lacks files. The selection is then unusable."""
         if not (lacking := self._lacking_data()):
             return
-        reason = next(iter(lacking.values()))
-        paths = [path for path, one in lacking.items() if one is reason]
-        names = list(map(self._shown, paths))
+        names = format_names(list(map(self._shown, lacking)))
+        reasons = ", ".join(sorted(set(lacking.values())))
         remedy = "Otherwise make them readable"
-        if reason is not Omission.UNUSABLE:
-            remedy = f"If they are data, add {with_options(map(self._shown, self._advised(paths)))}"
+        if Omission.UNUSABLE not in lacking.values():
+            advised = map(self._shown, self._advised(list(lacking)))
+            remedy = f"If they are data, add {with_options(advised)}"
         raise ProgramError(
-            f"the data is incomplete, because it lacks {format_names(names)} ({reason})",
+            f"the data is incomplete, because it lacks {names} ({reasons})",
             hint=f"If the run does not need them, list them in {IGNORE_FILE}. {remedy}",
         )
 
