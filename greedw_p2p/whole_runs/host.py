@@ -19,6 +19,7 @@ Rules:
 7. An attempt whose run still has a job starts first, and without the device. That job may have the
    device, and the other users of the device may wait for that job.
 8. While the cluster has no quorum, other attempts pass one that needs it.
+9. An attempt that inherits results does not pass an unprepared one of its origin's project.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -27,7 +28,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_p2p.ids import JobId
+from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.record import Record
 from greedw_p2p.whole_runs import turns
 from greedw_p2p.whole_runs.records import (
@@ -115,9 +116,19 @@ def advance_queue(queue: HostQueue, facts: QueueFacts) -> HostQueue:
 def startable(
     attempts: Iterable[HostedAttempt], prepared: Collection[AttemptId], *, has_quorum: bool
 ) -> set[AttemptId]:
-    """Return the prepared attempts, except those that wait for a quorum."""
-    able = (one for one in attempts if has_quorum or not one.order.submission.needs_quorum)
-    return {one.id for one in able if one.id in prepared}
+    """Return the prepared attempts, except those that wait for a quorum or for an earlier run."""
+    ready = set[AttemptId]()
+    delayed = set[tuple[NodeId, bytes]]()
+    for attempt in attempts:
+        submission = attempt.order.submission
+        if attempt.phase > HostPhase.QUEUED or (submission.needs_quorum and not has_quorum):
+            continue
+        series = attempt.id.origin, submission.series
+        if attempt.id not in prepared:
+            delayed.add(series)
+        elif not (submission.inherits and series in delayed):
+            ready.add(attempt.id)
+    return ready
 
 
 def next_attempt(

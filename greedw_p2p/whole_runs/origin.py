@@ -16,6 +16,8 @@ Rules:
    to the next host, and fails if none is left.
 4. An attempt is released only when its results are on the origin's disk.
 5. Only a lost attempt is restarted, within the user's limit. It returns to its directory.
+6. A host keeps a run's results until the run has finished, and while a run that inherits them may
+   still start there.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,9 +26,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_p2p.ids import NodeId
+from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.whole_runs.placement import HostLoads, KnownHosts, allowed_hosts
 from greedw_p2p.whole_runs.records import (
+    ATTEMPTS_MAX,
     REASON_CHARS_MAX,
     AttemptId,
     AttemptOutcome,
@@ -81,6 +84,17 @@ def orders_for(host: NodeId, report: HostReport, runs: Collection[SentRun]) -> t
         if (run := known.get((attempt.id.origin, attempt.id.run))) and _is_past(attempt.id, run)
     )
     return *releases, *(run.order for run in runs if run.host == host and run.is_on_host)
+
+
+def needed_on(host: NodeId, runs: Collection[SentRun]) -> tuple[JobId, ...]:
+    """Return the runs of rule 6."""
+    needed = set[JobId]()
+    for run in (one for one in runs if not (one.is_finished or one.is_outdated)):
+        needed.add(run.id)
+        if run.choice.named == host:
+            needed.update(run.earlier)
+    found = tuple(run.id for run in runs if run.home == host and run.id in needed)
+    return found[-2 * ATTEMPTS_MAX :]
 
 
 def _is_past(attempt: AttemptId, run: SentRun) -> bool:

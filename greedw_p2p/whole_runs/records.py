@@ -17,6 +17,7 @@ ATTEMPTS_MAX: Final = 1000
 COMMAND_CHARS_MAX: Final = 200
 REASON_CHARS_MAX: Final = 800
 DEVICE_NAME_CHARS_MAX: Final = 64
+SERIES_BYTES: Final = 6
 
 WARNINGS_MAX: Final = 4
 """With more, the report of a full queue would not fit into one message."""
@@ -71,13 +72,19 @@ class Submission(Record, frozen=True):
     machine: Name
     started_s: Counter
     is_attended: bool = False
-    """Whether the submitting command waits for the run."""
+    """Whether the submitting command waits for the run, and may pass detached runs."""
 
     is_shared: bool = False
     """Whether the command is a training that the host shares with other devices."""
 
     needs_quorum: bool = False
     """Whether that training cannot start on its host alone."""
+
+    series: Annotated[bytes, msgspec.Meta(max_length=SERIES_BYTES)] = b""
+    """Equal for the runs of one project."""
+
+    inherits: bool = False
+    """Whether the run names its host, and so gets the results of its project's runs there."""
 
 
 class Goal(IntEnum):
@@ -111,6 +118,8 @@ class Ending(StrEnum):
 
     WITHDRAWN = "withdrawn"
     REFUSED = "refused"
+    OUTDATED = "outdated"
+    """The origin has found that the command lacked a result of an earlier run."""
 
 
 class AttemptOutcome(Record, frozen=True):
@@ -226,9 +235,13 @@ class HostDevice(Record, frozen=True):
 
 
 class RunOrders(Record, frozen=True):
-    """All of the sender's orders for the receiver. Sent when they change, and at intervals."""
+    """All of the sender's orders for the receiver. Sent when they change, and at intervals.
+
+    The receiver keeps the results of the ``needed`` runs, because a later run may inherit them.
+    """
 
     orders: Annotated[tuple[RunOrder, ...], _PER_ATTEMPT]
+    needed: Annotated[tuple[JobIdField, ...], _PER_ATTEMPT] = ()
 
 
 class HostReport(Record, frozen=True):

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.record import Record
-from greedw_p2p.whole_runs.records import AttemptOutcome, Goal, RunOrder
+from greedw_p2p.whole_runs.records import AttemptOutcome, Ending, Goal, RunOrder
 
 
 class SentPhase(IntEnum):
@@ -60,6 +60,7 @@ class SentRun(Record, frozen=True):
         trials: the newest attempts that have shown whether their host can run the script.
         host_warnings: the host's warnings on the attempt, which it also writes to the output.
         started_s: the host's Unix time of the attempt's start, or 0. Likewise ``ended_s``.
+        earlier: the project's runs whose results had not arrived at the submission, in order.
     """
 
     order: RunOrder
@@ -79,6 +80,7 @@ class SentRun(Record, frozen=True):
     host_warnings: tuple[str, ...] = ()
     started_s: int = 0
     ended_s: int = 0
+    earlier: tuple[JobId, ...] = ()
 
     @property
     def id(self) -> JobId:
@@ -105,6 +107,11 @@ class SentRun(Record, frozen=True):
         """Whether the run has succeeded, and so cannot be resumed."""
         is_success = self.outcome is not None and self.outcome.is_success
         return self.phase is SentPhase.ENDED and is_success
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the run has lacked an earlier run's result, which no resume can give it."""
+        return self.outcome is not None and self.outcome.ending is Ending.OUTDATED
 
     def with_goal(self, goal: Goal) -> Self:
         """Return the run with a request for its host."""

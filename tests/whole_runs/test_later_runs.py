@@ -38,7 +38,8 @@ def copy_on(daemon):
 
 def wait_for_release(office, host="desk"):
     state_dir = office.cluster.daemons[host].state_dir
-    office.wait(lambda: not list(state_dir.glob("hosted/*.*/[0-9]*")), "the release")
+    pending = "hosted/*.*/[0-9]*", "hosted/*.*/finished"
+    office.wait(lambda: not any(list(state_dir.glob(one)) for one in pending), "the release")
 
 
 @pytest.mark.boundary
@@ -144,7 +145,7 @@ def test_new_results_that_are_most_of_the_project_get_one_note(office, monkeypat
     def notes():
         sizes = {str(path): path.stat().st_size for path in Path.cwd().iterdir()}
         runs = earlier_runs.EarlierRuns(office.laptop.state_dir, os.getcwd())
-        return list(runs.notes(b"", sizes))
+        return list(runs.notes(sizes))
 
     finished(office.run(LARGE % ("model", "model")))
     (note,) = notes()
@@ -154,18 +155,7 @@ def test_new_results_that_are_most_of_the_project_get_one_note(office, monkeypat
     assert not notes()
 
 
-def test_only_another_task_gets_a_note_on_the_open_runs(office):
-    shutil.copy("train.py", "score.py")
-    run = office.detach("gate('go')")
-    office.reach("go")
-
-    def has_note(*words):
-        done = finished(office.greedw("run", "--on", "desk", "--detach", *words))
-        return f"without the results of {run}" in done.err
-
-    assert not has_note("train.py", "pass", "--lr", "0.1")
-    assert has_note("score.py", "pass")
-    assert has_note("train.py", "pass", "--mode", "eval")
+def test_runs_of_one_module_are_one_task():
     modules = (["-m", "lab.fit", "1"], ["-m", "lab.fit", "2"], ["-m", "lab.score"])
     first, second, other = (earlier_runs.task_of((), words) for words in modules)
     assert first == second != other

@@ -1,591 +1,300 @@
-"""Drawn series of edits, runs, crashes and clean-ups on one project, without daemons.
+"""A series of runs gives the files of the same commands typed at home, or a run fails.
 
-The series calls the host's and the origin's code in the order in which the daemons do, and checks:
-
-1. A command sees exactly its snapshot, or on a resume the files that its last attempt has left.
-2. No content is lost: neither the user's, nor a result, nor a stray.
-3. A content that the host has is neither sent nor copied again. A crash, a stray or a clean-up ends
-   this claim for the files that it may have removed.
-
-A failure prints its seed and its steps. To repeat its crashes exactly, fix ``PYTHONHASHSEED`` and
-the depth of ``--basetemp``, which change the order and the number of the calls.
+The oracle is a copy of the project, in which each command and each edit happens at once.
 """
 
-import asyncio
-import contextlib
-import itertools
 import os
 import random
+import re
+import shlex
 import shutil
-import signal
-from collections import Counter, deque
-from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from greedw_daemon.cleaning.inventory import CACHES, StorageInventory
-from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.configuration.data_limits import DataLimits
-from greedw_daemon.store.local import LocalStore
-from greedw_daemon.whole_runs import hosting, project_download, spare_files, supervisor, workspace
-from greedw_daemon.whole_runs.context import entries_of
-from greedw_daemon.whole_runs.delivery import deliver_to
-from greedw_daemon.whole_runs.directories import HostedFiles, SentFiles, program_files
-from greedw_daemon.whole_runs.path_lists import (
-    COMMAND_FILE,
-    PATHS_FILE,
-    RECOVERED,
-    RESULTS_DIRECTORY,
-    PathList,
-    PathState,
-    WholeCommand,
-)
-from greedw_daemon.whole_runs.project_download import OwnFiles, ProjectDownload
-from greedw_p2p.record import pack
-from greedw_p2p.shipping import bundle
-from greedw_p2p.shipping.manifest import DataManifest, ManifestFile, hash_file
-from greedw_p2p.whole_runs.records import (
-    AttemptId,
-    AttemptOutcome,
-    Ending,
-    RunOrder,
-    StoredBytes,
-    Submission,
-)
-from tests.support.project_trees import LIST, NAMES, SOURCE, Editor, Node, files_of, read_tree
+from tests.whole_runs.conftest import WAIT_S, python, tree
 
-ORIGIN, HOST = "a" * 32, "b" * 32
-STEPS = 24
-EVENTS = (
-    "resumes",
-    "strays",
-    "clean-ups",
-    "own files used",
-    "unchanged files",
-    "complete deliveries",
-)
-CHANGING_CALLS = "chmod fsync mkdir open rename replace rmdir symlink unlink utime"
+pytestmark = pytest.mark.slow
 
+STEPS = """\
+import glob, os
+from pathlib import Path
 
-class Crash(BaseException):
-    pass
+def read(name):
+    return Path(name).read_text() if os.path.exists(name) else "nothing"
 
+def row(text):
+    is_new = not os.path.exists("results.csv")
+    with open("results.csv", "a") as table:
+        table.write("name\\n" * is_new + text + "\\n")
 
-class Crashes:
-    """Ends the supervisor at a file-system call. Its later calls fail too, so it cannot tidy up."""
+def names(directory):
+    return str(sorted(os.listdir(directory)))
 
-    def __init__(self, monkeypatch):
-        self._calls_left = None
-        for name in CHANGING_CALLS.split():
-            monkeypatch.setattr(os, name, self._counted(getattr(os, name)))
-
-    def survives(self, work, calls):
-        """Return whether some work ends within a number of calls; None is no limit."""
-        self._calls_left = calls
-        try:
-            work()
-        except Crash:
-            return False
-        finally:
-            self._calls_left = None
-        return True
-
-    def count(self):
-        if self._calls_left == 0:
-            raise Crash
-        if self._calls_left is not None:
-            self._calls_left -= 1
-
-    def _counted(self, function):
-        def counted(*args, **kwargs):
-            self.count()
-            return function(*args, **kwargs)
-
-        return counted
-
-
-@dataclass
-class Run:
-    """A submission, and the expected state of its newest attempt. Trees have the origin's paths."""
-
-    id: str
-    snapshot: dict
-    listed: PathList
-    number: int = 0
-    submission: Submission = None
-    start: dict = None
-    end: dict = None
-    """The tree that a resume continues with."""
-
-    is_success: bool = False
-    has_stray: bool = False
-    results: set = field(default_factory=set)
-
-    @property
-    def order(self):
-        return RunOrder(AttemptId(ORIGIN, self.id, self.number), self.submission)
+def matches(pattern):
+    return str(sorted(glob.glob(pattern)))
+"""
+FILES = "model", "vocabulary", "out/a", "out/b"
 
 
 class Series:
-    """One project at home and on its host."""
+    """The project, and its copy for the oracle."""
 
-    def __init__(self, seed, top, crashes, copied, runner):
-        self.steps, self.counts = [], Counter()
-        self._rng = rng = random.Random(seed)  # noqa: S311 - reproducible
-        self._crash_rate, self._disturbance = rng.choice(((0, 0), (0.4, 0), (0, 1), (0.3, 1)))
-        self._editor = Editor(rng, self.steps.append)
-        self._crashes, self._copied, self._await = crashes, copied, runner.run
-        self._top, self._home, self._state = top, top / "project", top / "host"
-        self._home.mkdir(parents=True)
-        StateDir.open(self._state, name="host").close()
-        limits = DataLimits(accepted_bytes=10**6, free_bytes=0, retention_s=-1)
-        self._store = LocalStore(self._state, limits=lambda: limits)
-        self._context = SimpleNamespace(
-            state_dir=self._state,
-            store=self._store,
-            me=SimpleNamespace(node=HOST),
-            is_on_this_machine=lambda _node: False,
-            data_limits=lambda: limits,
+    def __init__(self, office, files):
+        self.office, self.runs, self.codes = office, [], {}
+        for name, text in {"steps.py": STEPS, **files}.items():
+            Path(name).parent.mkdir(exist_ok=True)
+            Path(name).write_text(text)
+        self.local = shutil.copytree(Path.cwd(), Path.cwd().with_name("local"))
+
+    def run(self, code, on="desk", gate=""):
+        """Submit a command, which begins by waiting at a gate only on its host."""
+        code = f"from steps import *\n{code}"
+        run = self.office.detach(f"gate({gate!r})\n{code}" if gate else code, on=on)
+        self.runs.append(run)
+        self.codes[run] = python("train.py", code, cwd=self.local).returncode
+        return run
+
+    def edit(self, name, text):
+        for top in (Path.cwd(), self.local):
+            (top / name).write_text(text)
+
+    def finish(self, *gates):
+        """Return the runs that have another exit code than at home, with their messages."""
+        self.office.open(*gates)
+        ended = {run: self.office.greedw("run", "--attach", run) for run in self.runs}
+        return {run: done.err for run, done in ended.items() if done.code != self.codes[run]}
+
+    def repeat(self, error):
+        """Type the command that an error recommends, and wait for its run."""
+        line = re.search("To repeat it with the new files: (.*)", error)[1]
+        _, directory, _, _, *words = shlex.split(line.replace("$'", "'").replace("\\012", "\n"))
+        assert directory == str(Path.cwd())
+        done = self.office.greedw(*words)
+        assert done.code == 0, done.err
+        done = self.office.greedw("run", "--attach", done.out.strip())
+        assert done.code == 0, done.err
+
+    def assert_local_result(self):
+        assert tree() == tree(self.local)
+
+
+def draw_command(rng, number):
+    """Return a command that reads some files, notes what it has seen, and changes others."""
+    reads = [*(f"read({name!r})" for name in FILES), "names('out')", "matches('out/*')"]
+    seen = " + ".join([f"'{number}:'", *rng.sample(reads, rng.choice((0, 1, 1, 2)))])
+    name = rng.choice(FILES)
+    changes = (
+        *(f"write({name!r}, f'({{seen}})')",) * 3,
+        f"Path({name!r}).unlink(missing_ok=True)",
+        f"os.path.exists({name!r}) and os.replace({name!r}, 'old-{number}')",
+        f"row('run {number}')",
+    )
+    lines = f"seen = {seen}", *rng.sample(changes, rng.choice((1, 2)))
+    return "\n".join([*lines, f"write('seen-{number}', seen)", f"sys.exit({rng.random() < 0.15})"])
+
+
+def play(series, rng, hosts):
+    """Queue a drawn series behind a gate on each host. Half of it follows the first results."""
+    for number in range(6):
+        series.run(draw_command(rng, number), rng.choice(hosts), f"gate-{number // 2}")
+        series.edit("notes", f"after {number}")
+        if number == 3:
+            series.office.open("gate-0")
+            series.office.greedw("run", "--attach", series.runs[0])
+    return series.finish("gate-1", "gate-2")
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_drawn_series_on_one_device_gives_the_local_files(office, seed):
+    series = Series(office, {"model": "old", "out/a": "old"})
+    assert not play(series, random.Random(seed), ["desk"])  # noqa: S311 - reproducible
+    series.assert_local_result()
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_drawn_series_on_two_devices_gives_the_local_files_or_fails(office, seed):
+    series = Series(office, {"model": "old", "out/a": "old"})
+    failed = play(series, random.Random(seed), ["desk", "laptop", "any"])  # noqa: S311
+    assert all("error: " in error for error in failed.values())
+    for number, run in enumerate(series.runs):
+        if office.status(run)["state"] == "finished" and not failed.keys() & series.runs[:number]:
+            assert (
+                Path(f"seen-{number}").read_text() == (series.local / f"seen-{number}").read_text()
+            )
+    if not failed and not any(series.codes.values()):
+        series.assert_local_result()
+
+
+def test_runs_see_each_other_while_the_origin_is_off_and_the_host_restarts(own_office):
+    office = own_office()
+    series = Series(office, {"model": "old"})
+    series.run(
+        "write('model', read('model') + ' trained'); write('out/new', 'x' * 2**21)", gate="a"
+    )
+    series.run("write('model', read('model') + ' tuned'); os.remove('out/new')", gate="b")
+    last = series.run("write('score', read('model') + names('out'))")
+    office.reach("a")
+    office.laptop.kill()
+    office.open("a")
+    office.reach("b")
+    office.restart(office.desk)
+    office.open("b")
+    office.wait_for(last, "laptop to fetch its results", on=office.desk)
+    office.cluster.start("laptop")
+    assert not series.finish()
+    series.assert_local_result()
+    assert Path("score").read_text() == "old trained tuned[]"
+    office.wait(lambda: not list(office.desk.state_dir.glob("hosted/*.*")), "the release")
+
+
+def test_edit_between_two_submissions_wins_over_the_earlier_result(office):
+    series = Series(office, {"settings": "old"})
+    first = series.run("write('settings', 'found'); write('model', 'new')", gate="go")
+    series.edit("settings", "mine")
+    second = series.run("write('score', read('settings') + read('model'))")
+    assert second not in series.finish("go")
+    assert (Path("score").read_text(), Path("settings").read_text()) == ("minenew", "mine")
+    assert Path("greedw-runs", first, "files/settings").read_text() == "found"
+
+
+def test_attached_run_continues_a_pipeline_and_names_its_future_output(office):
+    shutil.copy("train.py", "prepare.py")
+    series = Series(office, {})
+    assert office.greedw("run", "--on", "desk", "--detach", "prepare.py", "gate('go')").code == 0
+    series.run("write('out/model', os.path.abspath('out'))")
+    code = "write('score', str(os.path.exists(sys.argv[2])))"
+    last = office.start("run", "--on", "desk", "train.py", code, os.path.abspath("out/model"))
+    runs = office.laptop.status
+    office.wait(lambda: [run["state"] for run in runs()["runs"]].count("queued") == 2, "the queue")
+    office.open("go")
+    last.communicate(timeout=WAIT_S)
+    assert (last.returncode, Path("score").read_text()) == (0, "True")
+
+
+def test_resumed_runs_get_the_results_of_finished_and_of_resumed_earlier_runs(office):
+    series = Series(office, {})
+    prepare = series.run("write('data', 'clean')", gate="first")
+    train = series.run("write('model', Path('data').read_text())", gate="second")
+    score = series.run("write('score', Path('model').read_text())")
+    office.open("first")
+    office.reach("second")
+    office.wait_for(prepare, "finished")
+    assert office.greedw("stop", train).code == 0
+    office.wait_for(score, "failed")
+    office.open("second")
+    assert office.greedw("resume", train, score).code == 0
+    series.assert_local_result()
+
+
+def test_run_behind_a_resumed_one_gets_its_newest_checkpoint(office):
+    series = Series(office, {})
+    code = (
+        "from steps import *; is_resumed = os.path.exists('step-1'); write('model', 'early')\n"
+        "if not is_resumed: write('step-1', ''); sys.exit(1)\n"
+        "gate('go'); os.remove('step-1'); write('model', 'late')"
+    )
+    office.wait_for(train := office.detach(code), "failed")
+    assert office.greedw("resume", "--detach", train).code == 0
+    series.run("write('score', read('model') + matches('step-*'))")
+    assert not series.finish("go")
+    assert Path("score").read_text() == "late[]"
+
+
+READS = {
+    "open": "read('ckpt/model')",
+    "other program": "os.popen('cat ckpt/model').read()",
+    "link": "read('best')",
+    "probe": "str(os.path.isfile('ckpt/extra'))",
+    "failure": "Path('ckpt/extra').read_text()",
+    "listing": "names('ckpt')",
+    "pattern": "str(len(list(Path().glob('*/ext*'))))",
+    "table": "read('results.csv')",
+}
+
+
+@pytest.mark.parametrize("reads", READS.values(), ids=READS)
+def test_run_elsewhere_fails_with_an_earlier_result_as_input_and_its_remedy_works(office, reads):
+    Path("best").symlink_to("ckpt/model")
+    series = Series(office, {"ckpt/model": "old", "results.csv": "name\n"})
+    (series.local / "best").unlink()
+    (series.local / "best").symlink_to("ckpt/model")
+    train = series.run("write('ckpt/model', 'new'); write('ckpt/extra', ''); row('a')", gate="go")
+    score = series.run(f"write('score', 'begun'); write('score', {reads})", on="laptop")
+    office.wait_for(score, f"the earlier run {train}, which may change")
+    (error,) = series.finish("go").values()
+    assert re.search(f"error: the run {score} has failed on laptop: it has .* run {train} ", error)
+    assert not Path("score").exists()
+    assert Path("greedw-runs", score, "files/score").exists()
+    assert "To repeat it" in office.greedw("jobs", score).out
+    assert "cannot be resumed" in office.greedw("resume", score).err
+    series.repeat(error)
+    series.assert_local_result()
+
+
+def test_shell_elsewhere_fails_if_it_has_tested_for_an_earlier_result(office):
+    Path("score.sh").write_text("if [ -f model ]; then cp model score; else echo none > score; fi")
+    train = office.detach("gate('go'); write('model', 'new')")
+    score = office.greedw("run", "--on", "laptop", "--detach", "sh", "score.sh").out.strip()
+    office.wait_for(score, f"the earlier run {train}")
+    office.open("go")
+    done = office.greedw("run", "--attach", score)
+    assert (done.code, "it has not found model" in done.err) == (1, True)
+    assert not Path("score").exists()
+
+
+def test_run_that_has_inherited_an_outdated_result_fails_too(office):
+    series = Series(office, {"model": "old"})
+    series.run("write('model', 'new')", gate="go")
+    score = series.run("write('score', read('model'))", on="laptop")
+    plot = series.run("write('plot', read('score'))", on="laptop")
+    other = series.run("write('other', 'unrelated')", on="laptop")
+    office.wait_for(other, "the results of")
+    failed = series.finish("go")
+    assert list(failed) == [score, plot]
+    assert f"it depends on score of the earlier run {score}" in failed[plot]
+    for error in failed.values():
+        series.repeat(error)
+    series.assert_local_result()
+
+
+def test_sweep_stays_parallel_with_shared_data_a_download_and_one_table(office):
+    series = Series(office, {"data": "samples", "runs/1/model": "last week"})
+    for number in range(3):
+        code = (
+            "import importlib.metadata; list(importlib.metadata.distributions())\n"
+            "os.path.exists('cache/set') or write('cache/set', 'download')\n"
+            f"write('runs/{number}/model', read('data') + read('cache/set'))\n"
+            f"read('runs/{number}/model'); row('run {number}')"
         )
-        home = bytes(self._home)
-        self._command = WholeCommand(
-            home, home, True, {home: home}, (), (), {}, (False,), (24, 80), 0o22, 0, False
-        )
-        self._copy = self._files(Run("any", {}, PathList())).project_copy(home)
-        self._work = Path(f"{self._copy.files}{self._home}")
-        self._queued, self._ended, self._failed = deque(), [], []
-        self._bytes_of = {}
-        self._strays = set()
-        self._has_crashed = False
-        # The contents that the host must have: in its store, as spare files, and by name.
-        self._stored, self._spare, self._in_copy = set(), set(), {}
-
-    def play(self):
-        for _ in range(5):
-            self._editor.edit_as_user(self._home)
-        weights = {
-            self._edit: 3,
-            self._run_now: 5,
-            self._enqueue: 1,
-            self._run_queued: 2,
-            self._resume: 5,
-            self._deliver_any: 2,
-            self._write_stray: 2 * self._disturbance,
-            self._write_stray_to_kept: 2 * self._disturbance,
-            self._clean: self._disturbance,
-        }
-        for step in self._rng.choices(list(weights), list(weights.values()), k=STEPS):
-            self.steps.append(step.__name__)
-            step()
-            if self._strays:
-                self._strays -= self._contents_below(self._home)
-                assert self._strays <= self._contents_below(self._state / "hosted")
-        self._finish()
-
-    def _finish(self):
-        self._crash_rate = 0
-        self._run_now()
-        while self._ended:
-            self._deliver_any()
-        assert self._copy.strays() == []
-
-    # -- the origin -------------------------------------------------------------------------------
-
-    def _edit(self):
-        for _ in range(self._rng.randint(1, 3)):
-            self._editor.edit_as_user(self._home)
-
-    def _project(self):
-        tree = read_tree(self._home)
-        return {name: one for name, one in tree.items() if not name.startswith(RESULTS_DIRECTORY)}
-
-    def _submit(self):
-        snapshot = self._project()
-        states = {name: PathState.read(str(self._home / name)) for name in ("", *snapshot)}
-        self._bytes_of |= {one.content: snapshot[n].content for n, one in states.items() if n}
-        self.counts["submissions"] += 1
-        return Run(f"run-{self.counts['submissions']}", snapshot, PathList.of(states.values()))
-
-    def _deliver_any(self):
-        if self._ended:
-            self._deliver(self._rng.choice(self._ended))
-
-    def _deliver(self, run):
-        self.steps.append(f"  deliver {run.id}")
-        self._ended.remove(run)
-        files, sent = self._files(run), SentFiles(self._top / "origin", run.id, run.number)
-        sent.path.mkdir(parents=True)
-        shutil.copy(files.run_results.list, sent.results)
-        for name, content in PathList.decode(sent.results.read_bytes()).files():
-            (fetched := Path(f"{sent.files}{name}")).parent.mkdir(parents=True, exist_ok=True)
-            fetched.write_bytes(Path(f"{files.run_results.files}{name}").read_bytes())
-            assert hash_file(str(fetched)) == content
-            if os.fsencode(name).startswith(RECOVERED):
-                assert fetched.read_bytes().startswith(b"stray")
-        before, needed = self._project(), self._contents_below(self._home)
-        deliver_to(sent, self._command, run.listed, str(self._home))
-        shutil.rmtree(sent.files, ignore_errors=True)
-        after = self._contents_below(self._home)
-        assert needed | run.results <= after
-        assert not {b"compiled", b"installed"} & after
-        if _shape(before) == _shape(run.start) and "warning" not in sent.read_receipt():
-            self.counts["complete deliveries"] += 1
-            assert _shape(self._project()) == _shape(run.end)
-        hosting._release(files, is_success=run.is_success)
-        self._store.release(run.id)
-        if not run.is_success:
-            self._failed.append(run)
-        elif not run.has_stray:
-            self._spare |= run.results
-
-    # -- the queue --------------------------------------------------------------------------------
-
-    def _run_now(self):
-        while self._queued:
-            self._run_queued()
-        self._start_now(self._submit())
-
-    def _start_now(self, run):
-        self._prepare(run, self._held() | run.results, may_rely=True)
-        self._attempt(run)
-
-    def _enqueue(self):
-        self._queued.append(run := self._submit())
-        self._prepare(run, self._held(), may_rely=False)
-
-    def _run_queued(self):
-        if self._queued:
-            self._attempt(self._queued.popleft())
-
-    def _resume(self):
-        if not self._failed:
-            return
-        run = self._failed.pop(self._rng.randrange(len(self._failed)))
-        self.counts["resumes"] += 1
-        if self._queued:
-            self._queued.append(run)
-            self._prepare(run, self._held() | run.results, may_rely=False)
-        else:
-            self._start_now(run)
-
-    def _held(self):
-        kept = (content for run in self._failed for content in run.results)
-        return {*self._stored, *self._spare, *self._in_copy.values(), *kept}
-
-    def _prepare(self, run, held, *, may_rely):
-        """Give the host a snapshot. The origin must send none of the ``held`` contents."""
-        run.number += 1
-        self.steps.append(f"  prepare {run.id}.{run.number} may_rely={may_rely}")
-        run.submission = Submission(
-            self._put_program(COMMAND_FILE, self._command),
-            self._put_program(PATHS_FILE, run.listed),
-            "",
-            "origin",
-            0,
-        )
-        self._store.pin(run.id, entries_of(run.submission))
-        contents = [content for _, content in run.listed.files()]
-        manifest = DataManifest(tuple(ManifestFile(b"%d" % n, c) for n, c in enumerate(contents)))
-        parts = [self._bytes_of[content] for content in dict.fromkeys(contents)]
-        owners = [part for part in parts for _ in part]
-        sent = set()
-
-        async def fetch_whole(_attempt, program):
-            directory = program_files(self._state, program)
-            return SimpleNamespace(manifest=pack(manifest), directory=directory)
-
-        async def fetch(_holder, _key, target, *, was_available, part):
-            target[:] = b"".join(parts)[part.start : part.start + len(target)]
-            sent.update(owners[part.start : part.start + len(target)])
-
-        self._context.programs = SimpleNamespace(fetch_whole=fetch_whole)
-        self._context.fetch = fetch
-        download = ProjectDownload(run.order, self._context)
-        own = OwnFiles(self._state, run.order)
-        is_stored = self._await(download.complete(own, may_rely=may_rely))
-        assert not sent & held
-        self.counts["own files used"] += bool(set(parts) - {b""} - sent - self._stored)
-        self._stored |= set(parts) if is_stored else sent
-
-    def _put_program(self, name, record):
-        packed = bundle.pack(bundle.Bundle(name, {name: pack(record)}))
-        program = StoredBytes(bundle.digest_of(packed), len(packed))
-        (directory := program_files(self._state, program)).mkdir(parents=True, exist_ok=True)
-        directory.with_name("packed").write_bytes(packed)
-        return program
-
-    # -- an attempt -------------------------------------------------------------------------------
-
-    def _files(self, run):
-        return HostedFiles.of(self._state, run.order.attempt)
-
-    def _attempt(self, run):
-        self.steps.append(f"  start {run.id}.{run.number}")
-        files = self._files(run)
-        files.path.mkdir(parents=True)
-        files.run_results.released.unlink(missing_ok=True)
-        run.start = run.end = run.snapshot if run.end is None else run.end
-        self._copied.clear()
-        is_filled = self._survives(workspace.Workspace(files, self._command, run.listed).fill, 70)
-        if is_filled:
-            self._check_inputs(run)
-            self._check_copies(run)
-            self._run_command(run)
-        run.is_success = is_filled and self._draws(0.5)
-
-        def record():
-            outcome = AttemptOutcome(Ending.EXITED, "", int(not run.is_success))
-            supervisor._AttemptSupervisor(files, run.submission).record(outcome)
-
-        while not self._survives(record, 50) and not files.outcome.exists():
-            run.is_success = False
-        assert not self._copy.is_in_use
-        self._ended.append(run)
-        if not self._draws(0.25):
-            self._deliver(run)
-
-    def _draws(self, probability):
-        return self._rng.random() < probability
-
-    def _calls_before_crash(self, _work, calls_max):
-        return self._rng.randrange(calls_max) if self._draws(self._crash_rate) else None
-
-    def _survives(self, work, calls_max):
-        calls = self._calls_before_crash(work, calls_max)
-        if self._crashes.survives(work, calls):
-            return True
-        self.steps.append(f"  crash in {work.__name__} after {calls} calls")
-        self.counts["crashes"] += 1
-        self._has_crashed = True
-        self._spare, self._in_copy = set(), {}
-        return False
-
-    def _check_inputs(self, run):
-        root, home = self._copy.root, bytes(self._home)
-        found, expected = read_tree(self._work), dict(run.start)
-        for name in {SOURCE, LIST} & found.keys() & expected.keys():
-            # After a crash, the host may not know that it has translated a list.
-            if name == SOURCE or not self._has_crashed or root in found[name].content:
-                content = expected[name].content.replace(home, root + home)
-                expected[name] = expected[name]._replace(content=content)
-        if run.start is run.snapshot:
-            assert _without_empty_venv(found) == _without_empty_venv(expected)
-        else:
-            assert _without_directory_attributes(found) == _without_directory_attributes(expected)
-        for name, node in found.items():
-            if node.kind == "file" and node == run.snapshot.get(name) and run.number == 1:
-                assert (self._work / name).stat().st_nlink == 1
-        for directory in self._home.parents:
-            entries = set(os.listdir(root + bytes(directory))) - {RECOVERED[1:]}
-            assert entries == {os.fsencode(self._home.relative_to(directory).parts[0])}
-
-    def _check_copies(self, run):
-        """Check that unchanged files have stayed, and that spare ones were moved."""
-        wanted = _untranslated(files_of(run.start))
-        copied = {os.path.relpath(path, self._work) for path in self._copied}
-        unchanged = {name for name, content in wanted.items() if self._in_copy.get(name) == content}
-        assert not copied & unchanged
-        self.counts["unchanged files"] += len(unchanged)
-        for content in {*self._spare, *self._in_copy.values()} & set(wanted.values()):
-            assert any(name not in copied for name, one in wanted.items() if one == content)
-        self._spare |= {one for name, one in self._in_copy.items() if name not in run.snapshot}
-        self._spare -= {*wanted.values(), *files_of(run.snapshot).values()}
-
-    def _edit_copy(self, _run):
-        for _ in range(self._rng.choice((0, 1, 2, 4))):
-            self._editor.edit_as_command(self._work)
-            if self._rng.random() < 0.05:
-                self._queued.append(other := self._submit())
-                self._prepare(other, self._stored, may_rely=False)
-
-    def _run_command(self, run):
-        self._await_new_change_time()
-        self._edit_copy(run)
-        run.end = {
-            name: node._replace(content=node.content.replace(self._copy.root, b""))
-            for name, node in read_tree(self._work).items()
-            if not name.startswith(("__pycache__", "venv/"))
-        }
-        files = files_of(run.end)
-        same = {name for name in files if run.end[name] == run.snapshot.get(name)}
-        run.results = {content for name, content in files.items() if name not in same}
-        self._in_copy = {
-            name: content
-            for name, content in _untranslated(files).items()
-            if name in same and run.start is run.snapshot
-            if (self._work / name).stat().st_nlink == 1
-        }
-
-    def _await_new_change_time(self):
-        """Let a coarse clock advance, as the start of a process does."""
-        (probe := self._top / "clock").touch()
-        first_ns = probe.stat().st_ctime_ns
-        while probe.stat().st_ctime_ns == first_ns:
-            probe.touch()
-
-    # -- disturbances -----------------------------------------------------------------------------
-
-    def _write_stray(self):
-        if self._put_stray(self._work, may_overwrite=True):
-            self._in_copy = {}
-
-    def _write_stray_to_kept(self):
-        if self._failed:
-            run = self._rng.choice(self._failed)
-            top = Path(f"{self._files(run).run_results.files}{self._home}")
-            run.has_stray |= self._put_stray(top, may_overwrite=False)
-
-    def _put_stray(self, top, *, may_overwrite):
-        name, tree = self._rng.choice(NAMES), read_tree(top)
-        parents = (tree.get(str(parent), Node("directory")) for parent in Path(name).parents)
-        is_free = name not in tree or (may_overwrite and tree[name].kind == "file")
-        if not is_free or any(parent.kind != "directory" for parent in parents):
-            return False
-        self._await_new_change_time()
-        content = self._editor.new_content().replace(b"content", b"stray..")
-        self.steps.append(f"  {content} in {name}")
-        self.counts["strays"] += 1
-        self._strays = self._strays - {files_of(tree).get(name)} | {content}
-        (top / name).parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileNotFoundError):
-            if (top / name).stat().st_nlink > 1:  # a crash has left a second name of a result
-                (top / name).unlink()
-        (top / name).write_bytes(content)
-        return True
-
-    def _clean(self):
-        kind = self._rng.choice(("caches", "store", "runs"))
-        self.steps.append(f"  {kind}")
-        self.counts["clean-ups"] += 1
-        if kind == "runs":
-            self._await(hosting.RunHost(self._context, lambda: None)._expire())
-            for run in (*self._failed, *self._queued):
-                run.end, run.results = None, set()
-            return
-        if kind == "caches":
-            StorageInventory(self._store, {}).remove([CACHES], print)
-        else:
-            self._store.expire()
-        self._stored, self._spare, self._in_copy = set(), set(), {}
-        assert all(one.startswith(b"stray") or self._has_crashed for one in self._left_in_copy())
-
-    def _left_in_copy(self):
-        return self._contents_below(self._copy.files)
-
-    def _contents_below(self, top):
-        tree = files_of(read_tree(top))
-        return {content for name, content in tree.items() if not name.endswith("reasons.txt")}
-
-
-class InterruptedResume(Series):
-    """A run with three attempts. The second one crashes once, and the third undoes a rename."""
-
-    def __init__(self, phase, calls, *arguments):
-        super().__init__(*arguments)
-        self._crash = {phase: calls}
-
-    def play(self):
-        for name in ("a", "b", "d/x"):
-            self._editor.write(self._home, name, None)
-        self._editor.write_source(self._home, None, None)
-        self._run_now()
-        self._resume()
-        self._resume()
-        assert files_of(self._project()).keys() == {"a", "b", "e/x", LIST, SOURCE}
-        self._finish()
-
-    def _draws(self, _probability):
-        return False
-
-    def _calls_before_crash(self, work, _calls_max):
-        is_second = self.counts["resumes"] == 1
-        return self._crash.pop(work.__name__, None) if is_second else None
-
-    def _edit_copy(self, run):
-        editor, top = self._editor, self._work
-        if run.number == 1:
-            editor.rename(top, "model", "a")
-            editor.write(top, "e/x", None)
-            editor.delete(top, "d/x", "d/x")
-        if run.number == 2:
-            editor.make_venv(top, None, None)
-            editor.append(top, None, "b")
-        if run.number == 3:
-            editor.rename_back(top, None, None)
-        editor.write_list(top, None, None)
-
-
-def _untranslated(files):
-    return {name: content for name, content in files.items() if name not in {SOURCE, LIST}}
-
-
-def _without_empty_venv(tree):
-    """A crash may leave the directory of an environment, but none of its entries."""
-    return {name: node for name, node in tree.items() if name != "venv"}
-
-
-def _without_directory_attributes(tree):
-    nodes = _without_empty_venv(tree).items()
-    return {name: Node(one.kind) if one.kind == "directory" else one for name, one in nodes}
-
-
-def _shape(tree):
-    return {name: node[:2] for name, node in _without_empty_venv(tree).items()}
-
-
-@pytest.fixture
-def play(tmp_path, monkeypatch):
-    """Return a function that plays the series of a seed, and returns the counts of its events."""
-    for module in (project_download, workspace):
-        monkeypatch.setattr(module, "SPARE_BYTES_MIN", 1)
-    monkeypatch.setattr(spare_files, "_DIRECTORY_BYTES_MIN", 1)
-    monkeypatch.setattr(os, "fsync", lambda _: None)
-    signals = SimpleNamespace(**vars(signal) | {"signal": lambda _number, _handler: None})
-    monkeypatch.setattr(supervisor, "signal", signals)
-    crashes, copied = Crashes(monkeypatch), []
-
-    @contextlib.contextmanager
-    def open_copy(path, mode):
-        copied.append(os.fsdecode(path))
-        with open(path, mode) as file:
-            crashes.count()
-            yield file
-
-    monkeypatch.setattr(workspace, "open", open_copy, raising=False)
-
-    def play(seed, create=Series):
-        top = tmp_path.resolve() / str(seed)
-        series = create(seed, top, crashes, copied, runner)
-        try:
-            series.play()
-        except Exception as error:
-            error.add_note("\n".join([f"seed {seed}:", *series.steps]))
-            raise
-        shutil.rmtree(top)
-        return series.counts
-
-    with asyncio.Runner() as runner:
-        yield play
-
-
-@pytest.mark.slow_variants
-@pytest.mark.parametrize(
-    ("seeds", "events"), [([13], EVENTS), (range(300), (*EVENTS, "crashes"))], ids=["one", "many"]
-)
-def test_series_gives_each_run_its_snapshot_and_neither_loses_nor_repeats_content(
-    play, seeds, events
-):
-    counts = sum(map(play, seeds), Counter())
-    assert min(counts[event] for event in events) >= len(seeds) / 4, counts
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("phase", ["fill", "record"])
-def test_resume_keeps_its_results_after_a_crash_at_any_call(play, phase):
-    for calls in itertools.count():
-        if not play(0, partial(InterruptedResume, phase, calls))["crashes"]:
-            break
-    assert calls > 20
+        series.run(code, on="any", gate="later" if number else "first")
+    office.reach("first")
+    office.open("later")
+    for run in series.runs[1:]:
+        office.wait_for(run, f"the earlier run {series.runs[0]}")
+    assert not series.finish("first")
+    series.assert_local_result()
+
+
+def test_run_waits_for_no_earlier_one_without_inputs_or_after_its_own_error_or_a_stop(office):
+    Path("data").write_text("samples")
+    office.detach("gate('go')")
+    assert office.run("write('own/model', 'new')", on="laptop").code == 0
+    assert office.run("open('data').read(); sys.exit(3)", on="laptop").code == 3
+    run = office.detach("write('score', open('data').read())", on="laptop")
+    office.wait_for(run, f"To take its results unchecked: greedw stop {run}")
+    assert office.greedw("stop", run).code == 0
+    office.wait_for(run, "stopped")
+    assert Path("score").read_text() == "samples"
+
+
+def test_logging_of_inputs_leaves_python_as_it_is(office):
+    office.detach("gate('go')")
+    code = (
+        "import pickle, shutil, tempfile\n"
+        "class Holder: stat = os.stat\n"
+        "Holder().stat('.'); os.stat(0); os.stat(path='.'); pickle.dumps(os.stat)\n"
+        "shutil.rmtree(tempfile.mkdtemp())\n"
+        "print(os.stat in os.supports_fd, shutil.rmtree.avoids_symlink_attacks)"
+    )
+    assert office.run(code, on="laptop").out == python("train.py", code, cwd=".").stdout != ""

@@ -46,6 +46,18 @@ def change_times_at(path: str) -> ChangeTimes:
     return _CHANGE_TIMES.get(status[0], ChangeTimes.UNRELIABLE)
 
 
+def read_unnoticed(path: bytes, offset: int, nbytes: int) -> bytes:
+    """Return a range of an own file, and keep its access time; raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOATIME | os.O_CLOEXEC)
+    try:
+        content = os.pread(descriptor, nbytes, offset)
+    finally:
+        os.close(descriptor)
+    if len(content) < nbytes:
+        raise OSError(errno.ENODATA, "it has become shorter", path)
+    return content
+
+
 def sync_file_system(descriptor: int) -> None:
     """Write all changes on the file system of an open file to its disk; raises OSError."""
     if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):

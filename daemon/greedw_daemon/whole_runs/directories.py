@@ -6,6 +6,7 @@
                <attempt>/stdout, stderr
                          results      the host's list
                          files/       the fetched results, until they are delivered
+                         verdict      the outcome of ``order_check``
                          receipt      the outcome of the delivery, as text
                          activity     the progress of the delivery
                          undelivered/ the results that the project's file system cannot hold
@@ -19,6 +20,7 @@
                           results     their list
                           project     the key of the project's directory
                           released    marks results that the origin has, and that serve a resume
+                          finished    marks released results that serve only the project's next runs
                           <attempt>/  the output, and the supervisor's records
            projects/<key>/            the directory in which the commands run (``project_copies``)
            spare/<key>.<random>/      files for later runs (``spare_files``)
@@ -57,6 +59,7 @@ SENT: Final = "sent"
 HOSTED: Final = "hosted"
 QUEUE_FILE: Final = f"{HOSTED}/queue"
 RELEASED_FILE: Final = "released"
+FINISHED_FILE: Final = "finished"
 UNDELIVERED: Final = "undelivered"
 VIEW: Final = "view"
 
@@ -77,6 +80,7 @@ class SentFiles:
         self.outputs: Final = self.path / "stdout", self.path / "stderr"
         self.results: Final = self.path / "results"
         self.files: Final = self.path / "files"
+        self.verdict: Final = self.path / "verdict"
         self.receipt: Final = self.path / "receipt"
         self.undelivered: Final = self.path / UNDELIVERED
         self.activity: Final = ActivityFile(self.path / "activity")
@@ -126,6 +130,7 @@ class RunResults:
         self.files: Final = path / "files"
         self.list: Final = path / "results"
         self.released: Final = path / RELEASED_FILE
+        self.finished: Final = path / FINISHED_FILE
         self._key: Final = path / "project"
 
     def read_list(self) -> PathList:
@@ -161,6 +166,8 @@ class HostedFiles:
         self.outputs: Final = path / "stdout", path / "stderr"
         self.outcome: Final = path / "outcome"
         self.baseline: Final = path / "baseline"
+        self.inherited: Final = path / "inherited"
+        self.use_log: Final = path / "uses"
         self.log: Final = path / "log"
         self.stop_request: Final = path / "stop"
         self.unfinished: Final = path / "unfinished"

@@ -28,6 +28,7 @@ from greedw_daemon.whole_runs.context import (
 )
 from greedw_daemon.whole_runs.device_monitor import HostDeviceMonitor
 from greedw_daemon.whole_runs.directories import (
+    FINISHED_FILE,
     HOSTED,
     QUEUE_FILE,
     RELEASED_FILE,
@@ -41,7 +42,7 @@ from greedw_daemon.whole_runs.preparation import PreparedRun, RunPreparer, Turn
 from greedw_daemon.whole_runs.spare_files import give_up
 from greedw_daemon.whole_runs.workspace import move_tree
 from greedw_p2p.errors import DataSetError, PeerError, StateDirError
-from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.ids import JobId, NodeId, short
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.manifest import DataStream
 from greedw_p2p.whole_runs.gpu_watch import NOTICE_US
@@ -80,6 +81,7 @@ class RunHost:
         """Read the queue; raises StateDirError."""
         self.queue = read_host_queue(context.state_dir)
         self.orders: Final[dict[NodeId, tuple[RunOrder, ...]]] = {}
+        self.needed: Final[dict[NodeId, tuple[JobId, ...]]] = {}
         self.stops: Final[set[JobId]] = set()
         self.work: Final = RetriedWork(wake)
         self._context = context
@@ -93,6 +95,8 @@ class RunHost:
         self._process: AttemptProcess | None = None
         self._write_error = ""
         self._cleaning = asyncio.Lock()
+        markers = (context.state_dir.resolve() / HOSTED).glob(f"[!.]*.*/{FINISHED_FILE}")
+        self._finished = {marker.parent for marker in markers}
         if (running := self.queue.running) is not None:
             self._process = AttemptProcess(running.order, context)
             context.device.whole_run = self.queue.device_holder
@@ -111,6 +115,7 @@ class RunHost:
         """Take one step of the state machine."""
         has_ready_run = bool(self._prepared) and self._context.throttle.percent == 100
         await self._monitor.refresh(is_used=self._is_device_used(), has_ready_run=has_ready_run)
+        await self._give_up_unneeded()
         stops = set(self.stops)
         with_jobs = self._context.runs_with_jobs()
         is_available = self.queue.running is None and self._take_device(with_jobs)
@@ -164,9 +169,13 @@ class RunHost:
         found = {one.id: self._progress_of(one) for one in own if one.id not in self._prepared}
         has_quorum = self._context.has_quorum()
         ready = startable(self.queue.attempts, self._prepared, has_quorum=has_quorum)
-        for attempt in self._prepared.keys() - ready:
-            if attempt.origin == origin:
-                found[attempt] = AttemptProgress(attempt, "a quorum of the cluster")
+        for one in self.queue.attempts:
+            if one.id.origin != origin or one.id in ready or one.id not in self._prepared:
+                continue
+            if one.order.submission.needs_quorum and not has_quorum:
+                found[one.id] = AttemptProgress(one.id, "a quorum of the cluster")
+            elif self._process is None:
+                found[one.id] = AttemptProgress(one.id, "an earlier run of its project to start")
         for order in self.orders.get(origin, ()) if self._write_error else ():
             text = as_reason(f"its disk: {self._write_error}")
             found[order.attempt] = AttemptProgress(order.attempt, text)
@@ -208,16 +217,28 @@ class RunHost:
 
     def _next_current_attempt(self, with_jobs: Collection[JobId]) -> HostedAttempt | None:
         """Return the attempt that starts next. Outdated ones before it are prepared again."""
-        attempts = self.queue.attempts
-        ready = startable(attempts, self._prepared, has_quorum=self._context.has_quorum())
-        known = attempts, ready
-        while first := attempt_with_job(*known, with_jobs) or next_attempt(*known):
-            if self._preparer.is_current(first.id, self._prepared[first.id]):
-                break
+        attempts, has_quorum = self.queue.attempts, self._context.has_quorum()
+        while True:
+            ready = startable(attempts, self._prepared, has_quorum=has_quorum)
+            first = attempt_with_job(attempts, ready, with_jobs) or next_attempt(attempts, ready)
+            if first is None or self._preparer.is_current(first.id, self._prepared[first.id]):
+                return first
             del self._prepared[first.id]
-            ready.remove(first.id)
             self.work.forget(_key_of(first))
-        return first
+
+    async def _give_up_unneeded(self) -> None:
+        """Turn the results that no run will inherit into spare files."""
+        if self._process is not None and not self._process.files.baseline.exists():
+            return  # the supervisor may be copying them
+        needed = {f".{short(origin)}": runs for origin, runs in self.needed.items()}
+        listed = {one.id.run for one in self.queue.attempts if one.phase < HostPhase.RELEASED}
+        known = [run for run in self._finished if run.suffix in needed and run.stem not in listed]
+        for run in (one for one in known if one.stem not in needed[one.suffix]):
+            self._finished.remove(run)
+            async with self._cleaning:
+                with suppress(OSError):  # they expire like those of a failed run
+                    await asyncio.to_thread(give_up, RunResults(run), keeps_spare=True)
+            self._preparer.doubt_own_files()
 
     def _write(self, queue: HostQueue) -> None:
         path = self._context.state_dir / QUEUE_FILE
@@ -317,6 +338,8 @@ class RunHost:
         if (outcome := attempt.outcome) is not None and outcome.results is not None:
             async with self._cleaning:
                 await asyncio.to_thread(_release, files, is_success=outcome.is_success)
+            if outcome.is_success:
+                self._finished.add(files.run)
         store.release(_pin_owner(attempt.id))
         self._cleaned.add(attempt.id)
 
@@ -352,11 +375,10 @@ class RunHost:
 
 def _release(files: HostedFiles, *, is_success: bool) -> None:
     remove_tree(files.path)
-    if is_success:
-        give_up(files.run_results, keeps_spare=True)
-        return
     with suppress(OSError):
         files.run_results.released.touch()
+        if is_success:
+            files.run_results.finished.touch()
 
 
 def _remove_expired(run: Path) -> None:

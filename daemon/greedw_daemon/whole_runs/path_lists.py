@@ -13,7 +13,7 @@ import msgspec
 
 from greedw_daemon.system.file_systems import sync_file_system
 from greedw_p2p.errors import MalformedMessageError
-from greedw_p2p.ids import NodeIdField
+from greedw_p2p.ids import Counter, JobIdField, NodeIdField
 from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record, unpack
 from greedw_p2p.shipping.manifest import FileContent, hash_file
@@ -100,11 +100,28 @@ class PathState(Record, frozen=True, gc=False):
         return self.mode | (stat.S_IRWXU if self.kind is PathKind.DIRECTORY else stat.S_IRUSR)
 
 
+class ResultHistory(Record, frozen=True):
+    """The circumstances of an attempt's results.
+
+    Attributes:
+        attempt: its number; 0 in any other list.
+        starts: the states of the changed paths at the starts of the run's attempts.
+        inherited: the earlier runs whose results it has got, each with its attempt's number.
+        inputs: its encoded ``RunInputs``.
+    """
+
+    attempt: Counter = 0
+    starts: tuple[PathState, ...] = ()
+    inherited: tuple[tuple[str, Counter], ...] = ()
+    inputs: bytes = b""
+
+
 class PathList(Record, frozen=True):
     """Sorted paths. A list of results that ``continues`` includes those of the previous attempt."""
 
     states: tuple[PathState, ...] = ()
     continues: bool = False
+    history: ResultHistory = ResultHistory()
 
     @classmethod
     def decode(cls, packed: bytes) -> Self:
@@ -117,6 +134,8 @@ class PathList(Record, frozen=True):
             if not (has_paths and is_complete and state.path > previous):
                 raise MalformedMessageError(f"the file {state.name[:200]!r} is listed wrongly")
             previous = state.path
+        if not all(_is_plain(state.path) for state in listed.history.starts):
+            raise MalformedMessageError("the earlier state of a file is listed wrongly")
         return listed
 
     @classmethod
@@ -174,9 +193,11 @@ class WholeCommand(Record, frozen=True):
         terminals: whether each stream is a terminal. A single stream has both kinds of output.
         window: the terminal's rows and columns.
         words: the command, or the arguments for Python.
-        task: equal for the runs of a sweep, and different for a training and its evaluation.
+        task: equal for the runs of one script.
         typed: the words before greedw has removed an interpreter or ``uv run`` from them.
         options: those of ``greedw run`` that a new submission needs, and that no other field has.
+        earlier: as in ``SentRun``.
+        inherits: as in ``Submission``.
     """
 
     project: bytes
@@ -196,6 +217,8 @@ class WholeCommand(Record, frozen=True):
     typed: tuple[bytes, ...] = ()
     options: tuple[str, ...] = ()
     training: SharedTraining | None = None
+    earlier: tuple[JobIdField, ...] = ()
+    inherits: bool = False
 
 
 def sync_paths(paths: Collection[str], top: Path) -> None:

@@ -24,6 +24,7 @@ from greedw_daemon.store.download import DataDownload
 from greedw_daemon.store.entries import data_entry, project_copy_entry
 from greedw_daemon.store.packs import STREAM
 from greedw_daemon.store.server import file_key
+from greedw_daemon.system.file_systems import read_unnoticed
 from greedw_daemon.whole_runs.context import WholeRunContext, share_text
 from greedw_daemon.whole_runs.directories import HostedFiles, read_command, read_project
 from greedw_daemon.whole_runs.path_lists import PathState
@@ -31,7 +32,7 @@ from greedw_daemon.whole_runs.spare_files import SPARE_BYTES_MIN, SpareFiles, is
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.manifest import DataManifest, DataStream, FileContent, read_exactly
+from greedw_p2p.shipping.manifest import DataManifest, DataStream, FileContent
 from greedw_p2p.whole_runs.records import RunOrder
 
 _BLOCK_BYTES: Final = 4 * KIB
@@ -40,7 +41,10 @@ _RECORD_BYTES: Final = 512
 
 
 class _MovingFile:
-    """A file that a starting attempt may move from the first of some paths to the next."""
+    """A file that a starting attempt may move from the first of some paths to the next.
+
+    Its access time shows whether the running command has read it (``input_watch``).
+    """
 
     def __init__(self, paths: list[bytes]) -> None:
         self._paths = paths
@@ -48,8 +52,8 @@ class _MovingFile:
     def read(self, start: int, nbytes: int) -> bytes:
         for path in self._paths[:-1]:
             with suppress(FileNotFoundError):
-                return read_exactly(path, start, nbytes)
-        return read_exactly(self._paths[-1], start, nbytes)
+                return read_unnoticed(path, start, nbytes)
+        return read_unnoticed(self._paths[-1], start, nbytes)
 
 
 class OwnFiles:

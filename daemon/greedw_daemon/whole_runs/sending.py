@@ -9,7 +9,9 @@ from collections.abc import Callable, Collection, Hashable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, Self
+
+from msgspec.structs import replace
 
 from greedw_daemon.checkpoints.files import make_parents
 from greedw_daemon.cluster.state_files import Reserve, remove_tree
@@ -30,8 +32,9 @@ from greedw_daemon.whole_runs.directories import (
 )
 from greedw_daemon.whole_runs.live_copy import copying_files
 from greedw_daemon.whole_runs.lost_hosts import is_host_silent, record_loss, silent_host_wait
+from greedw_daemon.whole_runs.order_check import OrderCheck, may_be_delivered, read_verdict
 from greedw_daemon.whole_runs.result_download import ResultDownload
-from greedw_daemon.whole_runs.run_view import create_view
+from greedw_daemon.whole_runs.run_view import create_view, known_secrets
 from greedw_p2p.errors import NO_ROOM_HINT, DaemonError, Exit, MalformedMessageError, StateDirError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.record import DIGEST_BYTES, pack
@@ -41,6 +44,7 @@ from greedw_p2p.whole_runs.records import (
     ATTEMPTS_MAX,
     AttemptId,
     AttemptProgress,
+    Ending,
     RunOrder,
     Submission,
     as_reason,
@@ -55,6 +59,7 @@ _SOURCE_SUFFIXES: Final = b".py", b".sh", b".ipynb"
 """Configuration files do not count, because many runs return one with their results."""
 
 _POLL_S: Final = 0.05
+_ORDER_POLL_S: Final = 0.2
 _EXIT_S: Final = 10.0
 _ATTACHED_DELIVERY_S: Final = 1.0
 """Time in which a waiting command usually delivers, without a second process beside it."""
@@ -63,6 +68,27 @@ _TRANSFERS_MAX: Final = 2
 """A laptop that wakes after a sweep finds hundreds of results at once."""
 
 log = get_logger()
+
+
+class RunKinship(NamedTuple):
+    """The values of ``SentRun`` that relate a run to the others."""
+
+    script: bytes = b""
+    earlier: tuple[JobId, ...] = ()
+
+    @classmethod
+    def of(cls, state_dir: Path, submission: Submission) -> Self:
+        """Read them from a run's uploaded programs. This blocks."""
+        try:
+            command, project = read_submission(state_dir, submission)
+        except (OSError, MalformedMessageError):  # the run's host reports the cause
+            return cls()
+        digest = hashlib.blake2b(command.project + b"\0" + command.task, digest_size=DIGEST_BYTES)
+        sources = (one.content for one in project.states if one.path.endswith(_SOURCE_SUFFIXES))
+        # A copy that a logger has saved with an earlier run's results is no edit.
+        for content in sorted({one.digest for one in sources if one is not None}):
+            digest.update(content)
+        return cls(digest.digest(), command.earlier)
 
 
 class RunSender:
@@ -75,6 +101,7 @@ class RunSender:
         self._context = context
         self._wake = wake
         self._downloads: dict[AttemptId, ResultDownload] = {}
+        self._order_waits: dict[AttemptId, str] = {}
         self._fetched: set[AttemptId] = set()
         self._write_errors: dict[JobId, DaemonError] = {}
         self._transfers = asyncio.Semaphore(_TRANSFERS_MAX)
@@ -97,7 +124,7 @@ class RunSender:
         return [run for run in self.runs.values() if run.phase is not SentPhase.ENDED]
 
     async def submit(
-        self, name: str, submission: Submission, choice: HostChoice, restarts: int, script: bytes
+        self, name: str, submission: Submission, choice: HostChoice, restarts: int, kin: RunKinship
     ) -> JobId:
         """Store a run whose two programs are uploaded; raises DaemonError."""
         context = self._context
@@ -111,11 +138,14 @@ class RunSender:
             pass
         position = max((one.position for one in self.runs.values()), default=0) + 1
         order = RunOrder(AttemptId(context.me.node, run, 1), submission)
-        await self.store(SentRun(order, position, choice, restarts, script=script))
+        await self.store(
+            SentRun(order, position, choice, restarts, script=kin.script, earlier=kin.earlier)
+        )
         context.data_sets.end_upload(submission.command.digest)
         context.data_sets.end_upload(submission.project.digest)
         ended = [one.id for one in self.runs.values() if one.phase is SentPhase.ENDED]
-        for old in ended[:-ENDED_KEPT]:
+        awaited = {name for one in self.open_runs for name in one.earlier}
+        for old in (one for one in ended[:-ENDED_KEPT] if one not in awaited):
             directory = sent_record_path(context.state_dir, old).parent
             if any(directory.glob(f"*/{UNDELIVERED}")) or any(directory.glob(f"*/{VIEW}")):
                 continue
@@ -138,6 +168,7 @@ class RunSender:
         runs = self.open_runs
         delivering = (run for run in runs if run.phase is SentPhase.DELIVERING)
         delivered = {run.order.attempt for run in delivering if self._files(run).receipt.exists()}
+        runs = [self._judged(run) if run.order.attempt in delivered else run for run in runs]
         errors: dict[JobId, DaemonError] = {}
         ended = [run for run in self.runs.values() if run.phase is SentPhase.ENDED]
         facts = OriginFacts(hosts, evicted, self._fetched, delivered, ended, int(time.time()))
@@ -161,6 +192,8 @@ class RunSender:
             return AttemptProgress(attempt, silent_host_wait(run, self._context))
         if (download := self._downloads.get(attempt)) is not None and download.progress:
             return AttemptProgress(attempt, f"its results: {download.progress}")
+        if attempt in self._order_waits:
+            return AttemptProgress(attempt, as_reason(self._order_waits[attempt]))
         if run.phase is SentPhase.DELIVERING and (text := self._files(run).activity.read()):
             return AttemptProgress(attempt, as_reason(f"its results: {text}"))
         known = {} if run.host is None else self.progress.get(run.host, {})
@@ -175,6 +208,18 @@ class RunSender:
 
     def _files(self, run: SentRun) -> SentFiles:
         return SentFiles.of(self._context.state_dir, run)
+
+    def _judged(self, run: SentRun) -> SentRun:
+        """Return a delivered run with the outcome that its verdict gives it."""
+        assert run.outcome is not None, "the attempt has ended"
+        verdict = read_verdict(self._files(run))
+        if not (verdict.problem or verdict.is_unchecked):
+            return run
+        ending = Ending.OUTDATED if verdict.problem else Ending.STOPPED
+        reason = as_reason(verdict.problem)
+        return replace(
+            run, outcome=replace(run.outcome, ending=ending, reason=reason, exit_code=None)
+        )
 
     def _write(self, run: SentRun, before: SentRun | None) -> None:
         state_dir, store = self._context.state_dir, self._context.store
@@ -219,7 +264,54 @@ class RunSender:
                 self._downloads.pop(run.order.attempt, None)
         self._fetched.add(run.order.attempt)
 
+    async def _check_order(self, run: SentRun) -> None:
+        """Wait for the earlier runs that an attempt depends on, and store its verdict."""
+        state_dir = self._context.state_dir
+        async with self._deliveries:
+            inherited, path = await asyncio.to_thread(
+                lambda: OrderCheck(state_dir, run).dependence()
+            )
+        try:
+            for name in run.earlier:
+                while wait := self._wait_for_earlier(run.id, name, inherited.get(name), path):
+                    self._order_waits[run.order.attempt] = wait
+                    await asyncio.sleep(_ORDER_POLL_S)
+        finally:
+            self._order_waits.pop(run.order.attempt, None)
+        earlier = [self.runs[name] for name in run.earlier if name in self.runs]
+        secrets = await known_secrets(run, self._context)
+        async with self._deliveries:
+            verdict = await asyncio.to_thread(
+                lambda: OrderCheck(state_dir, run).verdict(earlier, secrets)
+            )
+        is_unchecked = (
+            bool(path) and self.runs[run.id].is_canceled and any(map(self._may_deliver, earlier))
+        )
+        packed = pack(replace(verdict, is_unchecked=is_unchecked))
+        await asyncio.to_thread(Reserve(state_dir).write_file, self._files(run).verdict, packed)
+
+    def _wait_for_earlier(self, own: JobId, name: JobId, inherited: int | None, path: str) -> str:
+        """Return the reason for which a run waits for an earlier one; may be empty."""
+        other = self.runs.get(name)
+        if other is None or other.phase is SentPhase.ENDED:
+            return ""
+        if other.order.attempt.number == inherited:
+            return f"the results of {name}, with which it has started"
+        if not path or self.runs[own].is_canceled or not self._may_deliver(other):
+            return ""
+        return (
+            f"the earlier run {name}, which may change its input {path}. To take its results "
+            f"unchecked: greedw stop {own}"
+        )
+
+    def _may_deliver(self, run: SentRun) -> bool:
+        """Return whether a run's results are still to be expected."""
+        is_abandoned = run.is_canceled and is_host_silent(run, self._context)
+        return run.phase is not SentPhase.ENDED and not is_abandoned
+
     async def _deliver(self, run: SentRun) -> None:
+        if not may_be_delivered(run, self._files(run)):
+            await self._check_order(run)
         state_dir, submission = self._context.state_dir.absolute(), run.order.submission
         command = await asyncio.to_thread(read_command, state_dir, submission)
         if command.user != os.geteuid():
@@ -245,20 +337,6 @@ class RunSender:
         if process.returncode:
             reason = error.decode(errors="replace").strip().rpartition("\n")[2]
             raise DaemonError(reason or "the delivery was killed")
-
-
-def script_digest(state_dir: Path, submission: Submission) -> bytes:
-    """Return the value for ``SentRun.script``. This blocks."""
-    try:
-        command, project = read_submission(state_dir, submission)
-    except (OSError, MalformedMessageError):  # the run's host reports the cause
-        return b""
-    digest = hashlib.blake2b(command.project + b"\0" + command.task, digest_size=DIGEST_BYTES)
-    sources = (one.content for one in project.states if one.path.endswith(_SOURCE_SUFFIXES))
-    # A copy that a logger has saved with an earlier run's results is no edit.
-    for content in sorted({one.digest for one in sources if one is not None}):
-        digest.update(content)
-    return digest.digest()
 
 
 def _key_of(run: SentRun) -> Hashable:

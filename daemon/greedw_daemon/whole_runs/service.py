@@ -17,7 +17,7 @@ from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.whole_runs.context import WholeRunContext
 from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.whole_runs.hosting import RunHost
-from greedw_daemon.whole_runs.sending import RunSender, script_digest
+from greedw_daemon.whole_runs.sending import RunKinship, RunSender
 from greedw_daemon.whole_runs.status import (
     ended_status,
     gpu_status,
@@ -28,7 +28,7 @@ from greedw_daemon.whole_runs.status import (
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
 from greedw_p2p.whole_runs import records
-from greedw_p2p.whole_runs.origin import orders_for
+from greedw_p2p.whole_runs.origin import needed_on, orders_for
 from greedw_p2p.whole_runs.placement import KnownHost
 from greedw_p2p.whole_runs.records import Goal, HostPhase, WholeRunMessage, explained
 from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
@@ -121,9 +121,9 @@ class WholeRunService:
         self, name: str, submission: records.Submission, choice: HostChoice, restarts: int
     ) -> JobId:
         """Store a new run, and return its id; raises DaemonError."""
-        script = await asyncio.to_thread(script_digest, self._context.state_dir, submission)
+        kinship = await asyncio.to_thread(RunKinship.of, self._context.state_dir, submission)
         async with self._changing:
-            return await self._sender.submit(name, submission, choice, restarts, script)
+            return await self._sender.submit(name, submission, choice, restarts, kinship)
 
     async def interrupt(self, name: JobId) -> None:
         """Send SIGINT to a run's command; raises DaemonError."""
@@ -173,7 +173,8 @@ class WholeRunService:
     def on_message(self, sender: NodeId, message: WholeRunMessage) -> None:
         """Handle a message of a peer, or of this node's other side."""
         match message:
-            case records.RunOrders(orders):
+            case records.RunOrders(orders, needed):
+                self._host.needed[sender] = needed
                 self._host.orders[sender] = tuple(o for o in orders if o.attempt.origin == sender)
             case records.HostReport():
                 member = self._context.mesh.member_of(sender) or self._context.member
@@ -221,6 +222,12 @@ class WholeRunService:
             raise DaemonError(
                 f"the run {run.id} is {self.status_of(run.id).state} already",
                 hint=f"to see its output: greedw run --attach {run.id}",
+                exit_code=Exit.REFUSED,
+            )
+        if run.is_outdated:
+            raise DaemonError(
+                f"the run {run.id} cannot be resumed, because its submitted files are outdated",
+                hint=f"greedw jobs {run.id} has the command that repeats it",
                 exit_code=Exit.REFUSED,
             )
         if self._names_evicted_host(run):
@@ -278,8 +285,9 @@ class WholeRunService:
         if self._host.orders.get(node):
             messages.append(self._host.progress(node))
         if self._sender.runs and node in self._hosts:
-            orders = orders_for(node, self._hosts[node].report, self._sender.runs.values())
-            messages.append(records.RunOrders(orders))
+            runs = self._sender.runs.values()
+            orders = orders_for(node, self._hosts[node].report, runs)
+            messages.append(records.RunOrders(orders, needed_on(node, runs)))
         return messages
 
     def _send(self, node: NodeId, message: WholeRunMessage) -> None:

@@ -2,8 +2,8 @@
 
 Results that have come home become *spare*, and so do the files that a submission lacks. A spare
 directory is an entry of the store, with the layout of a run's results: ``files/`` and their list.
-A later run of the project takes its files by renaming them. The results that wait for a resume
-can only be copied.
+A later run of the project takes its files by renaming them. The results that wait for a resume, or
+for a run that inherits them, can only be copied.
 
 All functions and methods block, and raise OSError.
 """
@@ -125,6 +125,7 @@ def give_up(run: RunResults, *, keeps_spare: bool) -> None:
             os.unlink(root + name)
         remove_empty_directories(root)
         run.released.unlink(missing_ok=True)  # greedw clean now asks before it removes them
+        run.finished.unlink(missing_ok=True)
         run.list.unlink(missing_ok=True)
     elif keeps_spare and (key := run.read_key()) and _has_enough_bytes(run):
         first_names = {status.st_ino: name for name, status in reversed(found)}

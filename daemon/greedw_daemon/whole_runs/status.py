@@ -84,6 +84,9 @@ def ended_status(run: SentRun, files: SentFiles) -> RunStatus:
     )
     if files.loss.exists():
         details = replace(details, problems=lines, is_lost=True)
+    elif run.is_outdated:
+        details = replace(details, problems=lines)
+        return replace(_sent_status(run, files, state, "", details), is_closed=True)
     elif not run.is_finished:
         details = replace(details, problems=tuple(reasons))
     return _sent_status(run, files, state, "", details)

@@ -28,6 +28,7 @@ from greedw_daemon.whole_runs.command_process import HostedCommand, processes_of
 from greedw_daemon.whole_runs.command_setup import CommandSetup
 from greedw_daemon.whole_runs.directories import HostedFiles, program_files, read_submission
 from greedw_daemon.whole_runs.gpu_check import RepeatedGpuCheck
+from greedw_daemon.whole_runs.input_watch import hook_variables
 from greedw_daemon.whole_runs.missing_module import missing_module_remedy
 from greedw_daemon.whole_runs.path_lists import PathList
 from greedw_daemon.whole_runs.remembered_paths import RememberedPaths
@@ -74,6 +75,8 @@ class _AttemptSupervisor:
             setup.write_programs(python)
             arguments = setup.arguments(launch, python, base)
             variables = setup.variables(launch, python, base)
+            if self._command.earlier:
+                variables = hook_variables(files, self._paths.root, variables)
             started = arguments
             if self._command.training is not None:
                 script = self._submission, launch, arguments, variables

@@ -1,4 +1,4 @@
-"""Turns a project's directory on the host into exactly one run's snapshot.
+"""Turns a project's directory on the host into one run's snapshot and inherited results.
 
 A project has one directory on each device, because databases, checkpoints and lists remember their
 paths. Unchanged files stay there from run to run. Each other file comes from the spare files, or is
@@ -30,6 +30,8 @@ from greedw_daemon.store.project_copies import (
     version_of,
 )
 from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.inheritance import inherit
+from greedw_daemon.whole_runs.input_watch import mark_unread
 from greedw_daemon.whole_runs.path_lists import (
     RECOVERED,
     PathKind,
@@ -90,7 +92,8 @@ class Workspace:
         files.activity.progress(_ACTIVITY)
         continues = run.list.exists()
         earlier = run.present_states()
-        wanted = {one.path: one for one in self._project.states if one.path not in earlier}
+        project, inherited = inherit(files, self._command, self._project)
+        wanted = {one.path: one for one in project.states if one.path not in earlier}
         run.write_key(self._copy.path.name)
         self._copy.begin_use()
         before = self._copy.read_index()
@@ -101,7 +104,7 @@ class Workspace:
         written = [one for one in new if one.kind is not PathKind.DIRECTORY]
         examined = [*written, *self._reused_to_examine(wanted, stale, before, index)]
         write_file(files.unfinished, pack(UnfinishedFiles(tuple(one.path for one in examined))))
-        self._create(new)
+        self._create(new, inherited)
         for name in stale:
             wanted[name].apply_attributes(self._root + name)
         search = PathSearch(self._root, index.searched_for)
@@ -112,6 +115,8 @@ class Workspace:
         files.activity.progress(f"{_ACTIVITY}: writing it to the disk")
         # After a power failure, an incomplete copy must not look like the command's work.
         sync_paths([os.fsdecode(self._root + one.path) for one in examined], files.state_dir)
+        for name, file in index.files.items() if self._command.earlier else ():
+            index.files[name] = replace(file, version=mark_unread(self._root + name))
         self._copy.write_index(index)
         versions = {name: file.version for name, file in index.files.items()}
         versions |= dict.fromkeys(self._directories, ())
@@ -198,12 +203,14 @@ class Workspace:
 
     # -- the new files ----------------------------------------------------------------------------
 
-    def _create(self, states: Collection[PathState]) -> None:
+    def _create(
+        self, states: Collection[PathState], inherited: Mapping[FileContent, SpareFile]
+    ) -> None:
         contents = {state.content for state in states if state.content}
         self._total_bytes = sum(state.content.nbytes for state in states if state.content)
         locations = locate(self._files.state_dir, contents)
         is_stored = all(at or not content.nbytes for content, at in locations.items())
-        sources: dict[FileContent, SpareFile] = {}
+        sources = dict(inherited)
         if self._total_bytes >= SPARE_BYTES_MIN or not is_stored:
             for name, file in self._reused.items():
                 if file.content is not None and file.content in contents:

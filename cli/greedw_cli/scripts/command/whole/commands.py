@@ -57,7 +57,7 @@ from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.declared_requirements import nearest_file, workspace_root
 from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.project_files import is_general_directory, marked_project
-from greedw_p2p.whole_runs.records import COMMAND_CHARS_MAX, Submission, as_reason
+from greedw_p2p.whole_runs.records import COMMAND_CHARS_MAX, StoredBytes, Submission, as_reason
 
 
 def run_whole(
@@ -92,35 +92,50 @@ def run_whole(
                 notes.show(_training_text(options.training))
             for note in chosen.notes:
                 notes.show(f"note: {note}")
+            inherits = chosen.choice.named is not None
+            options = replace(options, earlier=earlier.open_ids, inherits=inherits)
             packed = PackedRun(command, code, project, options)
             packed.check(chosen.hosts, notes)
-            for note in earlier.notes(packed.task, packed.sizes):
+            for note in earlier.notes(packed.sizes):
                 notes.show(f"note: {note}")
             files = packed.upload_project(client)
+            # An earlier run's host keeps its results only if this run exists before they arrive.
+            submission = _submission(client, packed, files, chosen, options, earlier)
+            name = as_reason(command.name).removesuffix(".py").removesuffix(NOTEBOOK_SUFFIX)
+            run = client.send(SubmitWholeRun(name, submission, chosen.choice, options.restarts)).run
     except OSError as error:
         raise DaemonError(f"the project cannot be read: {error}") from error
     finally:
         gc.freeze()
         gc.enable()
-    # The runs of a sweep often differ only at the end.
-    line = shortened(packed.line, COMMAND_CHARS_MAX)
-    programs = packed.upload_command(client), files
-    submission = Submission(
-        *programs,
-        line,
-        chosen.machine,
-        int(time.time()),
-        is_attended=not options.is_detached,
-        is_shared=options.training is not None,
-        needs_quorum=options.training is not None and options.training.needs_quorum,
-    )
-    name = as_reason(command.name).removesuffix(".py").removesuffix(NOTEBOOK_SUFFIX)
-    run = client.send(SubmitWholeRun(name, submission, chosen.choice, options.restarts)).run
     assert run is not None, "the daemon has stored the run"
     if options.is_detached:
         return _leave_detached(client, state_dir, run, chosen, notes)
     notes.store(state_dir, run)
     return WholeRunFollower(state_dir, run).follow()
+
+
+def _submission(
+    client: ControlClient,
+    packed: PackedRun,
+    files: StoredBytes,
+    chosen: HostsReply,
+    options: WholeRunOptions,
+    earlier: EarlierRuns,
+) -> Submission:
+    """Upload a run's command, and describe the run."""
+    return Submission(
+        packed.upload_command(client),
+        files,
+        shortened(packed.line, COMMAND_CHARS_MAX),  # a sweep's runs often differ only at the end
+        chosen.machine,
+        int(time.time()),
+        is_attended=not options.is_detached and earlier.may_be_passed(chosen.choice.named),
+        is_shared=options.training is not None,
+        needs_quorum=options.training is not None and options.training.needs_quorum,
+        series=earlier.series,
+        inherits=options.inherits,
+    )
 
 
 def _leave_detached(

@@ -1,8 +1,9 @@
-"""Notes on the relation between a new run and the other runs of its project."""
+"""The relation between a new run and the other runs of its project."""
 
+import hashlib
 import os
-import re
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -22,15 +23,10 @@ from greedw_daemon.whole_runs.directories import (
 )
 from greedw_daemon.whole_runs.path_lists import PathList, PathState, WholeCommand
 from greedw_p2p.errors import GreedwError
-from greedw_p2p.program_errors import format_names
+from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
+from greedw_p2p.whole_runs.records import SERIES_BYTES
 from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
-
-_STAGE: Final = re.compile(
-    r"(?:--?(?:do[_-])?|[\w.-]+=)?"
-    r"(eval(?:uate)?|test|predict|infer(?:ence)?|validate|export|prepare|preprocess)(?:[_-]only)?"
-)
-"""An argument with which one script does other work than its training."""
 
 _BEFORE_TARGET: Final = frozenset({"-m", "make"})
 _LARGE_RESULTS_BYTES: Final = 10**9
@@ -40,10 +36,9 @@ _NOTES_FILE: Final = "printed"
 
 def task_of(scripts: Sequence[bytes], words: Sequence[str]) -> bytes:
     """Return a value that the runs of a sweep share."""
-    stages = sorted({found[1] for word in words if (found := _STAGE.fullmatch(word))})
     targets = [word for before, word in pairwise(words) if before in _BEFORE_TARGET]
     program = scripts or map(os.fsencode, (*words[:1], *targets[:1]))
-    return b"\0".join([*program, *map(os.fsencode, stages)])
+    return b"\0".join(program)
 
 
 def edited_sources(state_dir: Path, names: Iterable[str]) -> list[str]:
@@ -103,17 +98,27 @@ class EarlierRuns:
             with suppress(GreedwError):
                 runs += filter(None, [read_sent_run(state_dir, name)])
         self._runs = sorted(runs, key=lambda run: run.position)
-
-    def notes(self, task: bytes, sizes: Mapping[str, int | None]) -> Iterator[str]:
-        """Yield the notes for a submission with these files."""
+        self.series: Final = hashlib.blake2b(self._project, digest_size=SERIES_BYTES).digest()
         awaited = (run for run in self._runs if not self._has_delivered(run))
-        others = [run.id for run in awaited if (one := self._command(run)) and one.task != task]
-        if others:
-            yield (
-                f"this run gets the files as they are now, without the results of "
-                f"{format_names(others)}. If it needs those, submit it after greedw run --attach "
-                f"{others[-1]}, or put both commands into one shell script"
-            )
+        self._open = [run for run in awaited if self._command(run)]
+
+    @property
+    def open_ids(self) -> tuple[JobId, ...]:
+        """The runs whose results have not arrived, in order."""
+        return tuple(run.id for run in self._open)
+
+    def may_be_passed(self, host: NodeId | None) -> bool:
+        """Return whether the runs that wait for a named host are a sweep.
+
+        Single runs of different scripts are the steps of a pipeline, which a new run continues.
+        """
+        scripts = Counter(run.script for run in self._open)
+        waiting = (run for run in self._open if run.phase <= SentPhase.QUEUED)
+        ahead = (run for run in waiting if host in {run.host, run.choice.named})
+        return host is None or all(scripts[run.script] > 1 for run in ahead)
+
+    def notes(self, sizes: Mapping[str, int | None]) -> Iterator[str]:
+        """Yield the notes for a submission with these files."""
         nbytes = sum(sizes.get(name) or 0 for name in self._newest_results())
         if nbytes >= _LARGE_RESULTS_BYTES and 2 * nbytes > sum(filter(None, sizes.values())):
             yield (

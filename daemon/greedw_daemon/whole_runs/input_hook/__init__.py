@@ -1,0 +1,1 @@
+"""The directory that ``input_watch`` adds to ``PYTHONPATH``. It must have no other modules."""

@@ -1,0 +1,128 @@
+"""Finds the inputs of a command that was submitted while other runs of its project were open.
+
+There are three sources:
+
+1. Access times show the files that any program has read, also in native code.
+2. ``input_hook`` logs what Python opens, looks for and lists, also if it does not exist.
+3. A shell's tests and patterns leave no trace, so the paths in its text count as examined.
+
+On a file system without access times, an examined file counts as read.
+
+All functions and methods block, and raise OSError.
+"""
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.store.project_copies import Version, version_of
+from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.path_lists import WholeCommand
+from greedw_daemon.whole_runs.result_kinds import is_text_table
+from greedw_daemon.whole_runs.run_inputs import RunInputs, Use
+
+_HOOK_DIRECTORY: Final = str(Path(__file__).absolute().with_name("input_hook"))
+_UNREAD_NS: Final = 0
+_USES: Final = {use.value: use for use in Use}
+_SHELL_WORD: Final = re.compile(rb"(-[defrs] +[\"']?)?([\w./*?@+-]+)")
+_PATH_LIKE: Final = re.compile(rb"/|\.[A-Za-z*]")
+_SCRIPT_BYTES_MAX: Final = 2**20
+
+
+def hook_variables(files: HostedFiles, root: str, variables: Mapping[str, str]) -> dict[str, str]:
+    """Create an attempt's log, and return its command's variables with the hook."""
+    files.use_log.touch()
+    modules = os.pathsep.join(filter(None, (_HOOK_DIRECTORY, variables.get("PYTHONPATH"))))
+    own = {"PYTHONPATH": modules, "_GREEDW_USE_LOG": str(files.use_log), "_GREEDW_USE_ROOT": root}
+    return {**variables, **own}
+
+
+def mark_unread(path: bytes) -> Version:
+    """Set an access time that the next read changes, and return the file's new version."""
+    status = os.lstat(path)
+    if status.st_atime_ns == _UNREAD_NS or os.path.islink(path):
+        return version_of(status)
+    os.utime(path, ns=(_UNREAD_NS, status.st_mtime_ns))
+    return version_of(os.lstat(path))
+
+
+class InputSearch:
+    """The inputs of one ended command. Use it before anything else reads the copy."""
+
+    def __init__(self, files: HostedFiles, command: WholeCommand, root: bytes) -> None:
+        self._files = files
+        self._command = command
+        self._root = root
+        self._places = tuple(one + b"/" for one in (*command.places.values(), *command.new_paths))
+        self._real_directory = cache(os.path.realpath)
+
+    def find(
+        self, before: Mapping[bytes, Version], after: Mapping[bytes, os.stat_result]
+    ) -> RunInputs:
+        """Return the inputs, given the copy's paths at the command's start and end."""
+        uses = {use: set[bytes]() for use in Use}
+        for use, name in (*self._logged_uses(), *self._named_uses()):
+            for one in {name, self._resolved(name)} - uses[Use.WRITTEN]:
+                uses[use].add(one)
+        if _keeps_access_times(bytes(self._files.baseline)):
+            accessed = {name for name, one in after.items() if _is_read(name, one, before)}
+            uses[Use.READ] |= accessed - uses[Use.WRITTEN]
+        else:
+            files = (name for name in uses[Use.EXAMINED] & after.keys() if before.get(name))
+            uses[Use.READ] |= {name for name in files if before[name] == version_of(after[name])}
+        kinds = Use.READ, Use.EXAMINED, Use.LISTED, Use.PATTERN
+        return RunInputs(*(self._in_places(uses[use]) for use in kinds))
+
+    def _logged_uses(self) -> Iterator[tuple[Use, bytes]]:
+        with suppress(FileNotFoundError):  # the command has not started
+            for entry in self._files.use_log.read_bytes().split(b"\0"):
+                if entry[:1] in _USES and entry.startswith(self._root, 1):
+                    yield _USES[entry[:1]], entry[1 + len(self._root) :]
+
+    def _named_uses(self) -> Iterator[tuple[Use, bytes]]:
+        if self._command.is_python:
+            return
+        texts = [b" ".join(self._command.words)]
+        for name in dict.fromkeys(self._names_in(texts[0])):
+            if name.endswith(b".sh") or self._is_program(name):
+                with suppress(OSError), open(self._root + name, "rb") as file:
+                    texts.append(file.read(_SCRIPT_BYTES_MAX).partition(b"\0")[0])
+        for name in self._names_in(b"\n".join(texts)):
+            yield Use.PATTERN if b"*" in name or b"?" in name else Use.EXAMINED, name
+
+    def _is_program(self, name: bytes) -> bool:
+        return name == os.path.normpath(os.path.join(self._command.working, self._command.words[0]))
+
+    def _names_in(self, text: bytes) -> Iterator[bytes]:
+        for test, word in _SHELL_WORD.findall(re.sub(rb"(?m)^\s*#.*", b"", text)):
+            if test or _PATH_LIKE.search(word):
+                path = os.path.join(self._command.working, word.removeprefix(self._root))
+                yield os.path.normpath(path)
+
+    def _resolved(self, name: bytes) -> bytes:
+        directory, entry = os.path.split(self._root + name)
+        path = os.path.join(self._real_directory(directory), entry)
+        return (os.path.realpath(path) if os.path.islink(path) else path).removeprefix(self._root)
+
+    def _in_places(self, names: Iterable[bytes]) -> tuple[bytes, ...]:
+        sent = (name for name in names if (name + b"/").startswith(self._places))
+        return tuple(sorted(name for name in sent if b"/__pycache__" not in name))
+
+
+def _is_read(name: bytes, status: os.stat_result, before: Mapping[bytes, Version]) -> bool:
+    if not (version := before.get(name)) or status.st_atime_ns == _UNREAD_NS:
+        return False
+    # The live copy reads a table that grows.
+    is_same_file = status.st_ino == version[-1] and not is_text_table(os.fsdecode(name))
+    return is_same_file or version == version_of(status)
+
+
+def _keeps_access_times(path: bytes) -> bool:
+    mark_unread(path)
+    with open(path, "rb", buffering=0) as file:
+        file.read(1)
+    return os.lstat(path).st_atime_ns != _UNREAD_NS
