@@ -21,6 +21,8 @@ from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.store.project_copies import CopiedFile, scan, version_of
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at
 from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.inheritance import starting_files, with_history
+from greedw_daemon.whole_runs.input_watch import InputSearch
 from greedw_daemon.whole_runs.path_lists import (
     PathKind,
     PathList,
@@ -28,6 +30,7 @@ from greedw_daemon.whole_runs.path_lists import (
     WholeCommand,
     sync_paths,
 )
+from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_daemon.whole_runs.translation import (
     PathTranslator,
     TranslatedResults,
@@ -61,7 +64,8 @@ class ResultCollector:
         self._has_own_copy = not self._run.read_key()
         self._root = bytes(self._run.files) if self._has_own_copy else self._copy.root
         self._paths = PathTranslator(os.fsdecode(self._root), command)
-        self._submitted = project.by_path()
+        self._submitted = starting_files(files, project).by_path()
+        self._inputs = InputSearch(files, command, self._root) if command.earlier else None
         self._copies: list[bytes] = []
         """The files with their submitted content that no later run can reuse."""
 
@@ -71,11 +75,12 @@ class ResultCollector:
     def list_results(self) -> PathList:
         """Return the written and the removed paths, after making them durable."""
         if not self._files.baseline.exists():
-            return self._earlier_results()
+            return with_history(self._earlier_results(), self._files, {}, RunInputs())
         baseline = unpack(self._files.baseline.read_bytes(), Baseline)
         if not self._has_own_copy:  # the start may have been interrupted
             move_tree(bytes(self._run.files), self._root)
         found = self._scan(baseline)
+        inputs = self._inputs.find(baseline.versions, found) if self._inputs else RunInputs()
         changed = {n for n, one in found.items() if baseline.versions.get(n) != version_of(one)}
         if change_times_at(os.fsdecode(self._root)) is ChangeTimes.UNRELIABLE:
             changed |= {name for name in found.keys() - changed if self._has_other_bytes(name)}
@@ -96,7 +101,8 @@ class ResultCollector:
         sync_paths([os.fsdecode(self._root + name) for name in listed], self._files.state_dir)
         TranslatedResults(self._copy.path).add(self._translated)
         results += map(PathState, self._submitted.keys() - found.keys())
-        return PathList.of(results, continues=baseline.continues)
+        listing = PathList.of(results, continues=baseline.continues)
+        return with_history(listing, self._files, self._submitted, inputs)
 
     def put_away(self, results: PathList) -> None:
         """Move the listed results, and free the project's directory for the next run."""

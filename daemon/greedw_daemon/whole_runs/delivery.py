@@ -10,11 +10,15 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from greedw_daemon.cluster.state_files import is_disk_full, write_file
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.delivery_plan import DeliveryPlanner
 from greedw_daemon.whole_runs.directories import SentFiles, read_submission
+from greedw_daemon.whole_runs.expected_files import with_changes
 from greedw_daemon.whole_runs.fetched_results import FetchedResults, find_project
+from greedw_daemon.whole_runs.order_check import read_verdict
 from greedw_daemon.whole_runs.path_lists import PathList, WholeCommand, sync_paths
 from greedw_daemon.whole_runs.receipt import Receipt
 from greedw_daemon.whole_runs.run_view import complete_view, move_users_files
@@ -54,6 +58,8 @@ def deliver_to(files: SentFiles, command: WholeCommand, submitted: PathList, pro
     with locked_project(project):
         if files.receipt.exists():
             return
+        verdict = read_verdict(files)
+        submitted = with_changes(submitted, verdict.inherited)
         attempts = _results_so_far(files)
         area = StagingArea(project, files.name_in_project(), files.activity)
         first = max((n for n, one in enumerate(attempts) if not one.continues), default=0)
@@ -64,13 +70,17 @@ def deliver_to(files: SentFiles, command: WholeCommand, submitted: PathList, pro
             kept = (
                 complete_view(files, command) if command.is_detached or files.view.exists() else []
             )
-            area.create(DeliveryPlanner(fetched).plan(), fetched, kept)
+            plan = DeliveryPlanner(fetched).plan()
+            area.create(replace(plan, groups=()) if verdict.problem else plan, fetched, kept)
             area.apply()
         files.activity.progress("listing them")
         receipt = Receipt(area, fetched)
         _keep_undelivered(receipt.undelivered, files)
-        receipt.write_reasons()
-        lines = list(receipt.lines(names_log=command.is_detached))
+        if verdict.problem:
+            lines = verdict.closing_lines(os.path.relpath(area.path, fetched.working))
+        else:
+            receipt.write_reasons()
+            lines = list(receipt.lines(names_log=command.is_detached))
         if move_users_files(files, added := area.path / "added"):
             lines.append(
                 f"Your own files from its live directory are in {os.path.relpath(added, project)}"

@@ -38,6 +38,13 @@ def is_shared_table(result: PathState, submitted: PathState | None, fetched: str
     return bool(_RECORD.fullmatch(name)) or (is_longer and _starts_with(fetched, submitted.content))
 
 
+def is_text_table(name: str) -> bool:
+    """Return whether a file's name is that of a log, or of a table to which runs append."""
+    base = os.path.basename(name)
+    is_record = _RECORD.fullmatch(base) and base.lower().endswith((".txt", ".md"))
+    return bool(_TABLE.fullmatch(base) or is_record) and not _MODEL_PART.search(base)
+
+
 def is_logger_link(name: str) -> bool:
     """Return whether a link only leads to a log, or to the newest of a logger's directories."""
     return bool(_LOGGER_LINK.fullmatch(name))

@@ -138,11 +138,16 @@ def extend_output_log(
                     position.write(_POSITION.pack(size, *offsets))
 
 
-def restart_command(state_dir: Path, submission: Submission, secrets: Mapping[str, str]) -> str:
-    """Return a shell command that submits a run again, for other hosts. This blocks."""
+def restart_command(
+    state_dir: Path, submission: Submission, secrets: Mapping[str, str], host: str = ""
+) -> str:
+    """Return a shell command that submits a run again, by default for other hosts. This blocks."""
     command, project = read_submission(state_dir, submission)
     launch = LaunchSettings.read(program_files(state_dir, submission.command))
     on, options = _other_machines(command)
+    if host:
+        on = host if command.training is None else ",".join(command.training.machines)
+        options = command.options
     words = ["greedw", "run", "--on", on, *(["--detach"] if command.is_detached else [])]
     for path in _extra_paths(command, project):
         words += "--with", path

@@ -21,6 +21,7 @@ from greedw_daemon.control.whole_run_calls import (
 )
 from greedw_daemon.whole_runs.delivery import deliver
 from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, sent_run_ids, size_of
+from greedw_daemon.whole_runs.order_check import may_be_delivered
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.whole_runs.records import Ending, Goal
@@ -169,8 +170,8 @@ class WholeRunFollower(Follower):
             if run.phase is SentPhase.ENDED:
                 self._close_output()
                 return self._exit_code()
-            if run.phase is SentPhase.DELIVERING and not self._files.receipt.exists():
-                self._deliver()
+            if (due := self._due_delivery()) is not None:
+                self._deliver(due)
                 with suppress(DaemonError):  # the daemon also finds the receipt by itself
                     self._client.send(ChangeWholeRun(self._id, RunAction.RETRY))
             self._show_wait()
@@ -179,15 +180,27 @@ class WholeRunFollower(Follower):
     def _lacks_link(self) -> bool:
         return self._files.link.exists() and not size_of(self._files.link)
 
-    def _deliver(self) -> None:
+    def _due_delivery(self) -> SentRun | None:
+        """Return this run, or the earlier one that it waits for, if that can be delivered now."""
+        run: SentRun | None = self._run
+        while run is not None and run.phase is SentPhase.DELIVERING:
+            files = SentFiles.of(self._state_dir, run)
+            if may_be_delivered(run, files):
+                return None if files.receipt.exists() else run
+            # Under a system service, only a command can deliver the earlier runs.
+            earlier = filter(None, (read_sent_run(self._state_dir, name) for name in run.earlier))
+            run = next((one for one in earlier if one.phase is SentPhase.DELIVERING), None)
+        return None
+
+    def _deliver(self, run: SentRun) -> None:
         self._wait.close()
-        files = self._files
+        files = SentFiles.of(self._state_dir, run)
         try:
             near = Path.cwd()
         except FileNotFoundError:
             near = None
         with reporting_wait(lambda: f"its results: {files.activity.read() or 'delivering them'}"):
-            deliver(files, self._run.order.submission, near)
+            deliver(files, run.order.submission, near)
 
     def _copy_output(self) -> None:
         if self._output is None and all(path.exists() for path in self._files.outputs):
@@ -273,7 +286,7 @@ class WholeRunFollower(Follower):
         hint = f"To run its submitted source again, with its results: greedw resume {self._id}"
         if self._run.order.submission.is_shared:
             hint = f"To continue it: greedw resume {self._id}"
-        if self._files.loss.exists():  # a resume would not have its results
+        if self._files.loss.exists() or self._run.is_outdated:  # a resume would not help
             raise DaemonError(
                 f"the run {self._id} has failed on {host}: {outcome.reason}", hint=receipt
             )
