@@ -38,6 +38,7 @@ from greedw_daemon.whole_runs.path_lists import (
     WholeCommand,
 )
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.ids import JobId
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.record import pack
 from greedw_p2p.shipping import bundle
@@ -79,6 +80,9 @@ class WholeRunOptions:
     """The value of ``WholeCommand.options``."""
 
     training: SharedTraining | None = None
+    earlier: tuple[JobId, ...] = ()
+    inherits: bool = False
+    """The values for ``WholeCommand``, which are known only under the project's lock."""
 
 
 class PackedRun:
@@ -267,6 +271,8 @@ class PackedRun:
             typed=tuple(map(os.fsencode, self._options.typed)),
             options=self._options.flags,
             training=self._options.training,
+            earlier=self._options.earlier,
+            inherits=self._options.inherits,
         )
 
     def _literals(self) -> list[str]:
