@@ -177,6 +177,9 @@ class WholeCommand(Record, frozen=True):
         task: equal for the runs of a sweep, and different for a training and its evaluation.
         typed: the words before greedw has removed an interpreter or ``uv run`` from them.
         options: those of ``greedw run`` that a new submission needs, and that no other field has.
+        source_paths: paths outside the project that only the source names. They may be outputs.
+        home: the user's home directory.
+        has_input: whether the command would have had an input, which the run does not get.
     """
 
     project: bytes
@@ -196,6 +199,9 @@ class WholeCommand(Record, frozen=True):
     typed: tuple[bytes, ...] = ()
     options: tuple[str, ...] = ()
     training: SharedTraining | None = None
+    source_paths: tuple[bytes, ...] = ()
+    home: bytes = b""
+    has_input: bool = False
 
 
 def sync_paths(paths: Collection[str], top: Path) -> None:
