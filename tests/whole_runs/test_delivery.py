@@ -7,85 +7,22 @@ import os
 import random
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
 
 from greedw_daemon.whole_runs import delivery, staging
-from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.whole_runs.fetched_results import find_project
-from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
+from greedw_daemon.whole_runs.path_lists import PathList, PathState
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack
+from tests.support.deliveries import DIRECTORY, Crash, Run, contents, write
 
-DIRECTORY = object()
 NAMES = ["top", "log", "out/model", "out/log", "out/deep/state", "other/model"]
 
 
 @pytest.fixture(autouse=True)
 def _no_syncs(monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
-
-
-def write(path, text):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text)
-
-
-def contents(top):
-    return {
-        str(p.relative_to(top)): p.read_text("latin-1")
-        for p in top.rglob("*")
-        if p.is_file() and p.name != "reasons.txt"
-    }
-
-
-class Run:
-    """A submission of a project, with fetched results: texts, link targets, or None to remove."""
-
-    def __init__(self, project, name, results, *words):
-        self.results = results
-        self.files = SentFiles(project.parent / "state", name, 1)
-        self.area = project / "greedw-runs" / name
-        self._command = SimpleNamespace(
-            project=bytes(project),
-            working=bytes(project),
-            is_detached=False,
-            words=tuple(map(os.fsencode, words)),
-        )
-        self._project = project
-        sent = (path for path in project.rglob("[!.]*") if "greedw-runs" not in path.parts)
-        self._submitted = PathList.of(PathState.read(str(path)) for path in sent)
-        states = [self._fetch(os.path.normpath(project / n), new) for n, new in results.items()]
-        self.files.path.mkdir(parents=True, exist_ok=True)
-        self.files.results.write_bytes(pack(PathList.of(states)))
-
-    def _fetch(self, path, new):
-        if new is DIRECTORY:
-            return PathState(path.encode(), PathKind.DIRECTORY, mode=0o700)
-        if isinstance(new, Path):
-            return PathState(path.encode(), PathKind.LINK, None, bytes(new))
-        if new is not None:
-            write(Path(f"{self.files.files}{path}"), new)
-        return replace(PathState.read(f"{self.files.files}{path}"), path=path.encode())
-
-    def add_to_submission(self, path):
-        self._submitted = PathList.of([*self._submitted.states, PathState.read(str(path))])
-
-    def deliver(self):
-        delivery.deliver_to(self.files, self._command, self._submitted, str(self._project))
-        return self.files.read_receipt()
-
-    def reasons(self):
-        """Return the reason for each staged file."""
-        path, prefix = self.area / "reasons.txt", f"greedw-runs/{self.area.name}/files/"
-        lines = path.read_text().splitlines() if path.exists() else []
-        return dict(line.removeprefix(prefix).split(": ", 1) for line in lines)
-
-
-class Crash(BaseException):
-    pass
 
 
 class Scenario:
@@ -165,6 +102,7 @@ def test_interrupted_deliveries_among_edits_lose_no_content(tmp_path, monkeypatc
             arrived = {name for name, new in run.results.items() if new} - staged.keys()
             assert scenario.edit_rate or not (staged and arrived), f"seed {seed}"
             assert staged.keys() == run.reasons().keys(), f"seed {seed}"
+            assert run.missing.error or staged.keys() <= {"log", "out/log"}, f"seed {seed}"
     assert crashes > len(seeds)
 
 
@@ -229,9 +167,7 @@ def test_own_directory_arrives_despite_a_conflict(project, directory, words):
 @pytest.mark.parametrize(
     ("table", "before", "is_shared"),
     [
-        ("out/all.csv", "heading\n", True),
         ("out/all.csv", None, True),
-        ("notes.txt", "heading\n", True),
         ("summary.json", "{}", True),
         ("study.db", "binary", True),
         ("vocab.txt", "heading\n", False),
@@ -289,7 +225,7 @@ def test_name_or_link_that_the_disk_refuses_blocks_no_other_result(project, monk
     assert (project / "out/model").read_text() == "new"
     (renamed,) = run.area.glob("renamed/*-12_00.png")
     assert renamed.read_text() == "plot"
-    assert "plots/12:00.png could not be moved into the project (Invalid argument)" in receipt
+    assert "plots/12:00.png could not be moved into place (Invalid argument)" in receipt
     assert str(renamed.relative_to(project)) in receipt
     assert "warning: best could not be moved" in receipt
     assert "latest-run" not in receipt
@@ -311,7 +247,7 @@ def test_file_that_cannot_leave_its_place_keeps_the_other_replaced_files(project
     refusing(monkeypatch, staging, "rename_without_replacing", "replaced/out", errno.EACCES)
     write(project / "config.json", "mine")
     run = Run(project, "run", {"config.json": "new", "out/model": "new", "plot": "new"})
-    assert "out/model could not be moved into the project (Permission denied)" in run.deliver()
+    assert "out/model could not be moved into place (Permission denied)" in run.deliver()
     found = contents(project)
     assert [found[name] for name in run.results] == ["mine", "mine", "new"]
     assert run.reasons().keys() == {"config.json", "out/model"}
@@ -355,7 +291,8 @@ def test_link_to_the_best_run_does_not_hold_back_separate_results(project):
 @pytest.mark.parametrize(
     "name",
     [
-        *("train.py", "lib/util.py", "lib/torch.py", "train/__init__.py", "launch"),
+        *("train.py", "lib/util.py", "lib/numpy.py", "train/__init__.py", "launch"),
+        *("random.py", "conftest.py", "train.abi3.so", ".vscode/tasks.json", "out/.envrc"),
         *(".git/config", ".bashrc", "lib/.git/config", "venv/lib/start.pth"),
         *("greedw-runs/other/.plan", "../elsewhere/file", "link/file", "train.py/file", "lib"),
     ],
@@ -369,6 +306,7 @@ def test_host_cannot_change_source_or_other_places(project, name, new):
     if new:
         assert list(contents(run.area).values()) == [new]
         assert "warning" in receipt
+        assert run.missing.error
 
 
 @pytest.mark.parametrize("target", ["../elsewhere", ".env", "link/file", "link"])

@@ -7,15 +7,16 @@ calls ``deliver`` itself, because a system service cannot reach the project.
 import os
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from greedw_daemon.cluster.state_files import is_disk_full, write_file
 from greedw_daemon.system.terminal_text import single_line
-from greedw_daemon.whole_runs.delivery_plan import DeliveryPlanner
+from greedw_daemon.whole_runs.delivery_plan import DeliveryPlan, DeliveryPlanner
+from greedw_daemon.whole_runs.delivery_records import CreatedPaths, read_missing, write_missing
 from greedw_daemon.whole_runs.directories import SentFiles, read_submission
 from greedw_daemon.whole_runs.fetched_results import FetchedResults, find_project
-from greedw_daemon.whole_runs.path_lists import PathList, WholeCommand, sync_paths
+from greedw_daemon.whole_runs.path_lists import PathKind, PathList, WholeCommand, sync_paths
 from greedw_daemon.whole_runs.receipt import Receipt
 from greedw_daemon.whole_runs.run_view import complete_view, move_users_files
 from greedw_daemon.whole_runs.staging import StagingArea, finish_interrupted, locked_project
@@ -34,7 +35,7 @@ def deliver(files: SentFiles, submission: Submission, near: Path | None = None) 
         command, submitted = read_submission(files.state_dir, submission)
         original = os.fsdecode(command.project)
         if (project := find_project(original, submitted, near)) is not None:
-            deliver_to(files, command, submitted, project)
+            deliver_to(files, command, submitted, project, submission.started_s)
     except (OSError, GreedwError) as error:
         remedy = "Free some space" if is_disk_full(error) else "Make the project writable again"
         raise DaemonError(
@@ -49,12 +50,15 @@ def deliver(files: SentFiles, submission: Submission, near: Path | None = None) 
         )
 
 
-def deliver_to(files: SentFiles, command: WholeCommand, submitted: PathList, project: str) -> None:
+def deliver_to(
+    files: SentFiles, command: WholeCommand, submitted: PathList, project: str, submitted_s: int = 0
+) -> None:
     """Do the work of ``deliver``; raises OSError and GreedwError."""
     with locked_project(project):
         if files.receipt.exists():
             return
-        attempts = _results_so_far(files)
+        delivered = [one for one in files.earlier() if one.receipt.exists()]
+        attempts = [PathList.decode(one.results.read_bytes()) for one in (*delivered, files)]
         area = StagingArea(project, files.name_in_project(), files.activity)
         first = max((n for n, one in enumerate(attempts) if not one.continues), default=0)
         fetched = FetchedResults.of(files, command, submitted, attempts[first:], project)
@@ -64,8 +68,9 @@ def deliver_to(files: SentFiles, command: WholeCommand, submitted: PathList, pro
             kept = (
                 complete_view(files, command) if command.is_detached or files.view.exists() else []
             )
-            area.create(DeliveryPlanner(fetched).plan(), fetched, kept)
+            area.create(_plan(fetched, delivered[first:], submitted_s), fetched, kept)
             area.apply()
+        area.collect()
         files.activity.progress("listing them")
         receipt = Receipt(area, fetched)
         _keep_undelivered(receipt.undelivered, files)
@@ -77,8 +82,18 @@ def deliver_to(files: SentFiles, command: WholeCommand, submitted: PathList, pro
             )
         if len(attempts) > 1 and not attempts[-1].continues:
             lines.append("warning: it began with the submitted files, not with its earlier results")
+        write_missing(files, receipt.missing())
         write_file(files.receipt, os.fsencode("\n".join(map(single_line, lines))))
         area.close()
+
+
+def _plan(fetched: FetchedResults, earlier: Sequence[SentFiles], submitted_s: int) -> DeliveryPlan:
+    """Return the plan, after recording the paths that it creates."""
+    created = CreatedPaths(fetched.files.state_dir, fetched.project)
+    missing = [set(read_missing(one).paths) for one in earlier]
+    plan = DeliveryPlanner(fetched, created, submitted_s, missing).plan()
+    created.add([c.new for c in plan.changes if c.old.kind is PathKind.ABSENT], fetched.path_of)
+    return plan
 
 
 def _keep_undelivered(targets: Mapping[str, str], files: SentFiles) -> None:
@@ -88,11 +103,6 @@ def _keep_undelivered(targets: Mapping[str, str], files: SentFiles) -> None:
         if not os.path.exists(target):
             os.rename(source, target)
     sync_paths(list(targets.values()), files.path)
-
-
-def _results_so_far(files: SentFiles) -> list[PathList]:
-    attempts = [*(one for one in files.earlier() if one.receipt.exists()), files]
-    return [PathList.decode(one.results.read_bytes()) for one in attempts]
 
 
 def main(state_dir: str, run: str, number: str, packed: str) -> None:

@@ -1,27 +1,28 @@
-"""Decides which results of a whole run enter the user's project.
+"""Decides which results of a whole run arrive at their paths.
 
 Rules:
 
 1. A path *conflicts* if the local content is neither the submitted nor the new one, nor one that
    an earlier attempt in the same directory has returned. Absence counts as a content. A file that
-   a local process has open for writing conflicts too. A logger's link never does.
-2. A run's results belong together, because the model of one run beside the vocabulary of another
-   is a wrong result. One conflict therefore keeps all of them staged, with two exceptions:
+   a local process has open for writing conflicts too. A logger's link never does, and neither does
+   an omitted file that a run had created before the submission.
+2. The rows that a run has only appended to a text table arrive by themselves, and are appended to
+   any local content.
+3. A run's other results belong together, because the model of one run beside the vocabulary of
+   another is a wrong result. One conflict therefore keeps all of them staged, with two exceptions:
 
-   - A shared table, a link such as ``best``, and a hidden path stay staged alone.
+   - A log, a shared table, a link such as ``best``, and a hidden path stay staged alone.
    - The run's *own directories* arrive. Such a directory is new, and the command names it. Or its
      name has a number, and its top-level directory has no conflict.
 
-3. A host never changes a path outside the project, behind a link, or with code that the user may
-   run: hidden entries at the top, repositories, environments, and source in existing directories.
-   If the earlier version of such a result stays in use, the run replaces no other file.
-4. A link arrives only if it leads to a sent or returned path in the project. The next submission
-   would otherwise send any file that the host has chosen.
+4. A host changes only the paths that ``protected_paths`` allows. If the earlier version of another
+   result stays in use, the run replaces no other file.
+5. A link arrives only if it leads to a sent or returned path. The next submission would otherwise
+   send any file that the host has chosen.
 """
 
 import errno
 import os
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -30,25 +31,28 @@ from typing import Final
 import psutil
 
 from greedw_daemon.system.proc_files import open_files
+from greedw_daemon.whole_runs.appended_rows import (
+    AppendedRows,
+    appended_from,
+    ends_with_line,
+    header_bytes,
+)
+from greedw_daemon.whole_runs.command_source import CommandSource
+from greedw_daemon.whole_runs.delivery_records import CreatedPaths
 from greedw_daemon.whole_runs.fetched_results import FetchedResults
-from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY, PathKind, PathState
+from greedw_daemon.whole_runs.path_lists import PathKind, PathState
+from greedw_daemon.whole_runs.protected_paths import ProtectedPaths
 from greedw_daemon.whole_runs.result_kinds import (
     CommandNames,
+    is_log,
     is_logger_link,
     is_numbered,
     is_shared_table,
 )
 from greedw_p2p.record import Record
-from greedw_p2p.shipping.exclusions import is_environment
-from greedw_p2p.shipping.file_access import REPOSITORIES
-from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.shipping.file_layout import is_below, is_within
 from greedw_p2p.shipping.manifest import FileContent, hash_file
 
-SOURCE_NAME: Final = re.compile(
-    r".*\.(py[ciwx]?|pxd|so|ipynb|(ba|z)?sh|sbatch|slurm|c|cc|cpp|cuh?|h|hpp|r|jl|rs|go|lua)"
-    r"|(GNU)?makefile|dockerfile|pyproject\.toml|setup\.cfg|requirements.*\.txt|\.envrc",
-    re.IGNORECASE,
-)
 _COMMON: Final = ""
 """The group of the results outside the run's own directories."""
 
@@ -71,11 +75,13 @@ class DeliveryPlan(Record, frozen=True):
     Attributes:
         equal: the results that the project has already, and the links of loggers that it omits.
         conflicts: the paths of rule 1.
-        protected: the paths of rule 3 in the project.
-        links: the links that rule 4 omits.
+        protected: the paths of rule 4 in the run's places.
+        links: the links that rule 5 omits.
         written: those of the conflicts that are open for writing.
         obstacles: the paths that keep other results staged.
         failures: the error for each path that cannot be staged or moved.
+        foreign: the paths that were neither sent nor named.
+        project: the directory for which the plan was made.
     """
 
     groups: tuple[tuple[PathChange, ...], ...]
@@ -86,6 +92,14 @@ class DeliveryPlan(Record, frozen=True):
     written: tuple[bytes, ...] = ()
     obstacles: tuple[bytes, ...] = ()
     failures: tuple[tuple[bytes, str], ...] = ()
+    appends: tuple[AppendedRows, ...] = ()
+    foreign: tuple[bytes, ...] = ()
+    project: bytes = b""
+
+    @property
+    def changes(self) -> list[PathChange]:
+        """The changes of all groups."""
+        return [change for group in self.groups for change in group]
 
 
 class LocalFiles:
@@ -109,20 +123,35 @@ class LocalFiles:
         return hash_file(path, self._on_read)
 
 
-def open_for_writing(changes: Iterable[PathChange]) -> set[bytes]:
-    """Return the replaced files that a process writes to. Its next rows would go to the backup."""
+def open_for_writing(changes: Iterable[PathChange]) -> dict[bytes, bool]:
+    """Return the replaced files that a process writes to, and whether all its writers append.
+
+    After a replacement, the next rows of such a process would go to the backup.
+    """
     names = {change.old.name for change in changes if change.old.kind is PathKind.FILE}
-    if not names:
-        return set()
-    files = (one for pid in psutil.pids() for one in open_files(pid, names.__contains__))
-    return {os.fsencode(one.path) for one in files if one.flags & os.O_ACCMODE != os.O_RDONLY}
+    found: dict[bytes, bool] = {}
+    for pid in psutil.pids() if names else ():
+        for file in open_files(pid, names.__contains__):
+            if file.flags & os.O_ACCMODE != os.O_RDONLY:
+                path = os.fsencode(file.path)
+                found[path] = found.get(path, True) and bool(file.flags & os.O_APPEND)
+    return found
 
 
 class DeliveryPlanner:
-    """Compares one attempt's results with the project."""
+    """Compares one attempt's results with the local files."""
 
-    def __init__(self, fetched: FetchedResults) -> None:
+    def __init__(
+        self,
+        fetched: FetchedResults,
+        created: CreatedPaths,
+        submitted_s: int,
+        missing: Sequence[Collection[bytes]],
+    ) -> None:
+        """``missing`` has the results that have not arrived, for each earlier attempt."""
         self._fetched = fetched
+        self._created = created
+        self._submitted_s = submitted_s
         self._project = fetched.project
         self._working = fetched.working
         self._submitted = fetched.submitted.by_name()
@@ -133,40 +162,52 @@ class DeliveryPlanner:
             for name, state in earlier.items()
             if name not in self._submitted
         } | newest
+        self._arrived = self._submitted | {
+            name: state
+            for earlier, paths in zip(self._earlier, missing, strict=True)
+            for name, state in earlier.items()
+            if state.path not in paths
+        }
+        """The newest state of each path on the host that the user has had too."""
+
         self._activity = fetched.files.activity
         self._local = LocalFiles(lambda _: self._activity.progress("comparing them with yours"))
         self._names = CommandNames(fetched.words, fetched.working)
-        self._is_closed_directory = cache(self._closes_contents)
-        self._has_directory = cache(os.path.isdir)
+        self._source = CommandSource(fetched.words, fetched.submitted.states)
+        self._protected = ProtectedPaths(fetched, self._source, created)
+        sent = (self._submitted[one] for one in fetched.places if one in self._submitted)
+        directories = (one.name for one in sent if one.kind is PathKind.DIRECTORY)
+        self._unmounted = {name for name in directories if not os.path.isdir(name)}
 
     def plan(self) -> DeliveryPlan:
-        """Return the plan for the project's current files."""
-        changes: list[PathChange] = []
-        protected: list[PathState] = []
-        outside: list[PathState] = []
-        links: list[PathState] = []
-        for number, (name, new) in enumerate(sorted(self._results.items())):
-            self._activity.count("comparing them with yours", number, len(self._results))
-            if new.kind is PathKind.LINK and not self._is_safe_link(new):
-                links.append(new)
-            elif not self._is_inside(name):
-                outside.append(new)
-            elif (old := self._local.state(name)).has_content_of(new) or not self._is_protected(
-                name
-            ):
-                changes.append(PathChange(old, new))
-            else:
-                protected.append(new)
-        written = open_for_writing(c for c in changes if not c.old.has_content_of(c.new))
-        conflicts = [c for c in changes if c.new.path in written or self._is_conflict(c)]
+        """Return the plan for the current local files."""
+        changes, protected, foreign, links = self._sort_results()
+        starts = {c.new.path: at for c in changes if (at := self._appended_from(c)) is not None}
+        written = open_for_writing(
+            c for c in changes if c.new.path in starts or not c.old.has_content_of(c.new)
+        )
+        tables = [c for c in changes if c.new.path in starts]
+        whole = [c for c in tables if c.new.path not in written and self._is_unchanged(c.old)]
+        placed = {change.new.path for change in whole}
+        rows = (
+            self._rows(c, starts[c.new.path], written) for c in tables if c.new.path not in placed
+        )
+        appends = [one for one in rows if one is not None]
+        placed.update(one.new.path for one in appends)
+        changes = [c for c in changes if c.new.path not in placed]
+        conflicts = [
+            c
+            for c in changes
+            if c.new.path in written or c.new.path in starts or self._is_conflict(c)
+        ]
         held = {change.new.path for change in conflicts}
         obstacles = [change.new for change in conflicts if not self._is_incidental(change)]
         groups = self._groups([c for c in changes if c.new.path not in held], obstacles)
         if not obstacles and any(map(_replaces_result, groups.get(_COMMON, ()))):
-            obstacles = list(filter(self._leaves_earlier_version, (*protected, *outside)))
+            obstacles = list(filter(self._leaves_earlier_version, (*protected, *foreign)))
         if obstacles:
             groups.pop(_COMMON, None)
-        free = groups.values()
+        free = [*groups.values(), *([change] for change in whole)]
         equal = [c.new.path for group in free for c in group if c.old.has_content_of(c.new)]
         harmless = {link.path for link in links if is_logger_link(link.name)}
         return DeliveryPlan(
@@ -175,12 +216,62 @@ class DeliveryPlanner:
             tuple(change.new.path for change in conflicts),
             tuple(state.path for state in protected),
             tuple(state.path for state in links if state.path not in harmless),
-            tuple(sorted(written)),
+            tuple(sorted(written.keys() & held)),
             tuple(state.path for state in obstacles),
+            appends=tuple(appends),
+            foreign=tuple(state.path for state in foreign),
+            project=os.fsencode(self._project),
         )
 
-    def _is_inside(self, name: str) -> bool:
-        return name != self._project and is_within(name, self._project)
+    def _sort_results(
+        self,
+    ) -> tuple[list[PathChange], list[PathState], list[PathState], list[PathState]]:
+        """Return the allowed changes, and the protected paths, foreign paths and unsafe links."""
+        changes: list[PathChange] = []
+        protected: list[PathState] = []
+        foreign: list[PathState] = []
+        links: list[PathState] = []
+        for number, (name, new) in enumerate(sorted(self._results.items())):
+            self._activity.count("comparing them with yours", number, len(self._results))
+            if new.kind is PathKind.LINK and not self._is_safe_link(new):
+                links.append(new)
+            elif not self._fetched.has_place_for(name):
+                foreign.append(new)
+            elif is_below(name, self._unmounted):
+                changes.append(PathChange(PathState(new.path, PathKind.OTHER), new))
+            elif (old := self._local.state(name)).has_content_of(new) or not self._protected.has(
+                name
+            ):
+                changes.append(PathChange(old, new))
+            else:
+                protected.append(new)
+        return changes, protected, foreign, links
+
+    # -- tables -----------------------------------------------------------------------------------
+
+    def _appended_from(self, change: PathChange) -> int | None:
+        if change.old.kind is not PathKind.FILE or change.new.kind is not PathKind.FILE:
+            return None
+        is_equal = change.old.has_content_of(change.new)
+        if is_equal and (self._is_unchanged(change.old) or self._protected.has(change.new.name)):
+            return None
+        base = self._arrived.get(change.new.name)
+        fetched = self._fetched.path_of(change.new)
+        return appended_from(change.new, base, fetched, self._source.use_of)
+
+    def _is_unchanged(self, old: PathState) -> bool:
+        return old.has_content_of(self._arrived.get(old.name) or PathState(old.path))
+
+    def _rows(
+        self, change: PathChange, start: int, written: dict[bytes, bool]
+    ) -> AppendedRows | None:
+        """Return the rows for a table that has changed here; None if they do not fit."""
+        new = change.new
+        # A local writer may overwrite the rows, or be in the middle of a line.
+        if new.path in written and not (written[new.path] and ends_with_line(new.name)):
+            return None
+        skipped = start or header_bytes(self._fetched.path_of(new), new.name)
+        return None if skipped is None else AppendedRows(new, skipped)
 
     # -- groups -----------------------------------------------------------------------------------
 
@@ -192,7 +283,7 @@ class DeliveryPlanner:
 
         @cache
         def own_directory(path: str) -> str:
-            if not self._is_inside(path):
+            if not self._fetched.has_place_for(path):
                 return _COMMON
             if outer := own_directory(os.path.dirname(path)):
                 return outer
@@ -214,7 +305,8 @@ class DeliveryPlanner:
         return is_apart or self._names.has(directory)
 
     def _top_of(self, name: str) -> str:
-        top = self._working if is_within(name, self._working) else self._project
+        places = (one for one in (self._working, *self._fetched.places) if is_within(name, one))
+        top = max(places, key=len)
         return os.path.join(top, name[len(top) + 1 :].partition(os.sep)[0])
 
     # -- conflicts --------------------------------------------------------------------------------
@@ -226,7 +318,14 @@ class DeliveryPlanner:
             return True
         if _is_between_links(change) and is_logger_link(new.name):
             return False
-        return not any(map(old.has_content_of, self._known_states(new)))
+        return not (any(map(old.has_content_of, self._known_states(new))) or self._is_outdated(old))
+
+    def _is_outdated(self, old: PathState) -> bool:
+        """Return whether a file is an earlier run's result that the submission has omitted."""
+        with suppress(OSError):
+            if old.name not in self._submitted and self._created.has(old.name):
+                return int(os.lstat(old.path).st_ctime) <= self._submitted_s
+        return False
 
     def _known_states(self, new: PathState) -> Iterator[PathState]:
         name = new.name
@@ -237,7 +336,7 @@ class DeliveryPlanner:
     def _is_incidental(self, change: PathChange) -> bool:
         name = change.new.name
         is_hidden = "/." in name.removeprefix(self._project) and name not in self._submitted
-        return is_hidden or _is_between_links(change) or self._is_table(change.new)
+        return is_hidden or is_log(name) or _is_between_links(change) or self._is_table(change.new)
 
     def _is_table(self, new: PathState) -> bool:
         return is_shared_table(new, self._submitted.get(new.name), self._fetched.path_of(new))
@@ -247,45 +346,19 @@ class DeliveryPlanner:
         old = self._submitted.get(new.name)
         if old is None or old.kind is not PathKind.FILE or old.has_content_of(new):
             return False
-        is_source = SOURCE_NAME.fullmatch(os.path.basename(new.name)) or _is_script(new.name)
-        return new.kind is PathKind.FILE and not (is_source or self._is_table(new))
-
-    # -- protected paths --------------------------------------------------------------------------
+        return new.kind is PathKind.FILE and not (is_log(new.name) or self._is_table(new))
 
     def _is_safe_link(self, link: PathState) -> bool:
         name = os.fsdecode(link.target)
         target = self._results.get(name) or self._submitted.get(name)
-        if target is None or not (self._is_inside(name) and self._is_inside(link.name)):
+        if target is None or not all(map(self._fetched.has_place_for, (name, link.name))):
             return False
         # A host can list a result for a file that the user has withheld.
         is_known = name in self._submitted or any(name in earlier for earlier in self._earlier)
-        is_withheld = not is_known and self._local.state(name).kind is not PathKind.ABSENT
+        is_own = is_known or self._created.has(name)
+        is_withheld = not is_own and self._local.state(name).kind is not PathKind.ABSENT
         is_plain = target.kind in {PathKind.FILE, PathKind.DIRECTORY}
-        return is_plain and not (is_withheld or self._is_protected(name))
-
-    def _is_protected(self, name: str) -> bool:
-        parent, base = os.path.split(name)
-        if self._is_closed_directory(parent) or self._is_closed(name):
-            return True
-        if base.endswith(".ipynb") and not os.path.lexists(name):  # nothing imports a notebook
-            return False
-        if base.startswith("__init__."):  # a new package would hide a module beside it
-            parent = os.path.dirname(parent)
-        if not self._has_directory(parent):
-            return False
-        return bool(SOURCE_NAME.fullmatch(base)) or _is_script(name)
-
-    def _closes_contents(self, path: str) -> bool:
-        if not self._is_inside(path):
-            return False
-        return self._is_closed_directory(os.path.dirname(path)) or self._is_closed(path)
-
-    def _is_closed(self, path: str) -> bool:
-        parent, base = os.path.split(path)
-        is_hidden = base.startswith(".") and parent in {self._project, self._working}
-        is_reserved = base.lower() in {RESULTS_DIRECTORY, "__pycache__", *REPOSITORIES}
-        is_closed = is_hidden or is_reserved or (self._has_directory(path) and is_environment(path))
-        return is_closed and not is_within(self._working, path)
+        return is_plain and not (is_withheld or self._protected.has(name))
 
 
 def _is_real(path: str) -> bool:
@@ -308,10 +381,3 @@ def _is_unused(directory: str) -> bool:
         return True
     except OSError:
         return False
-
-
-def _is_script(path: str) -> bool:
-    if os.path.isfile(path):
-        with suppress(OSError), open(path, "rb") as file:
-            return file.read(2) == b"#!"
-    return False

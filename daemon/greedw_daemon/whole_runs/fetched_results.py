@@ -1,7 +1,7 @@
 """An attempt's results on the origin, with the paths at which the project is now."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,8 +10,8 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from greedw_daemon.whole_runs.directories import SentFiles
-from greedw_daemon.whole_runs.path_lists import PathList, PathState, WholeCommand
-from greedw_p2p.shipping.file_layout import is_within
+from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState, WholeCommand
+from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
 
 _COMPARED_FILES_MAX: Final = 1000
 
@@ -21,8 +21,11 @@ class FetchedResults:
     """The inputs of a delivery.
 
     Attributes:
+        places: the project, and the other paths that were sent or named.
+        submitted: the paths with which the run's first attempt has started.
         attempts: the results of all attempts in one directory, the current one last.
         original: the project's path at the submission.
+        listed_as: the host's name for each result that has another one here.
     """
 
     files: SentFiles
@@ -30,8 +33,10 @@ class FetchedResults:
     original: str
     working: str
     words: Sequence[str]
+    places: Collection[str]
     submitted: PathList
     attempts: Sequence[PathList]
+    listed_as: Mapping[bytes, bytes]
 
     @classmethod
     def of(
@@ -44,12 +49,14 @@ class FetchedResults:
     ) -> Self:
         """Describe the results for the directory ``project``, which may have been moved."""
         original = os.fsdecode(command.project)
-        working = _moved(command.working, original, project)
-        words = [os.fsdecode(_moved(word, original, project)) for word in command.words]
-        submitted, *attempts = (
-            _moved_list(one, original, project) for one in (submitted, *attempts)
-        )
-        return cls(files, project, original, os.fsdecode(working), words, submitted, attempts)
+        places = _places(command, submitted) | {original: project}
+        moves = {old: new for old, new in places.items() if old != new}
+        working = os.fsdecode(_moved(command.working, moves))
+        words = [os.fsdecode(_moved(word, moves)) for word in command.words]
+        names = {_moved(one.path, moves): one.path for one in attempts[-1].states if moves}
+        submitted, *attempts = (_moved_list(one, moves) for one in (submitted, *attempts))
+        tops = set(places.values())
+        return cls(files, project, original, working, words, tops, submitted, attempts, names)
 
     @property
     def results(self) -> PathList:
@@ -58,7 +65,11 @@ class FetchedResults:
 
     def path_of(self, result: PathState) -> str:
         """Return the fetched file of a result."""
-        return f"{self.files.files}{os.fsdecode(_moved(result.path, self.project, self.original))}"
+        return f"{self.files.files}{os.fsdecode(self.listed_as.get(result.path, result.path))}"
+
+    def has_place_for(self, name: str) -> bool:
+        """Return whether a path is in the project, or was sent or named."""
+        return name != self.project and is_below(name, self.places)
 
 
 def find_project(original: str, submitted: PathList, near: Path | None) -> str | None:
@@ -80,17 +91,28 @@ def _is_at(state: PathState, path: str) -> bool:
     return False
 
 
-def _moved(path: bytes, old: str, new: str) -> bytes:
-    if old == new or not is_within(name := os.fsdecode(path), old):
-        return path
-    return os.fsencode(new + name.removeprefix(old))
+def _places(command: WholeCommand, submitted: PathList) -> dict[str, str]:
+    """Return the real path of each place. A link is only another spelling of a sent path."""
+    links = {state.path for state in submitted.states if state.kind is PathKind.LINK}
+    spellings = set(map(os.fsdecode, command.places.values()))
+    places = {name: name for name in spellings if os.fsencode(name) not in links}
+    for name in map(os.fsdecode, (*command.new_paths, *command.source_paths)):
+        if not is_below(name, spellings):
+            parent, base = os.path.split(name)
+            real = os.path.join(os.path.realpath(parent), base)
+            places[name] = os.path.realpath(name) if os.path.isdir(name) else real
+    return places
 
 
-def _moved_list(listed: PathList, old: str, new: str) -> PathList:
-    if old == new:
+def _moved(path: bytes, moves: Mapping[str, str]) -> bytes:
+    return os.fsencode(replace_prefix(os.fsdecode(path), moves) or path)
+
+
+def _moved_list(listed: PathList, moves: Mapping[str, str]) -> PathList:
+    if not moves:
         return listed
     states = (
-        replace(state, path=_moved(state.path, old, new), target=_moved(state.target, old, new))
+        replace(state, path=_moved(state.path, moves), target=_moved(state.target, moves))
         for state in listed.states
     )
-    return PathList.of(states, continues=listed.continues)
+    return PathList.of({one.path: one for one in states}.values(), continues=listed.continues)

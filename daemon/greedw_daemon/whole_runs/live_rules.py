@@ -14,8 +14,8 @@ import struct
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from greedw_daemon.whole_runs.delivery_plan import SOURCE_NAME
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY, PathKind, PathState, WholeCommand
+from greedw_daemon.whole_runs.result_kinds import SOURCE_NAME
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import DIGEST_BYTES
 from greedw_p2p.shipping.bundle import digest_of

@@ -7,24 +7,33 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system.terminal_text import single_line
+from greedw_daemon.whole_runs.command_text import shell_word
 from greedw_daemon.whole_runs.delivery_plan import DeliveryPlan
+from greedw_daemon.whole_runs.delivery_records import MissingResults
 from greedw_daemon.whole_runs.directories import SENT, SentFiles, size_of
 from greedw_daemon.whole_runs.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.path_lists import RECOVERED, PathKind, PathList, PathState
 from greedw_daemon.whole_runs.remembered_paths import note_on_results
-from greedw_daemon.whole_runs.result_kinds import is_logger_link
+from greedw_daemon.whole_runs.result_kinds import is_log, is_logger_link
 from greedw_daemon.whole_runs.staging import StagingArea
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.sizes import format_size
+from greedw_p2p.whole_runs.records import as_reason
 
 _CONFLICT: Final = "changed here since the submission, maybe by another run, or had not been sent"
 _WRITTEN: Final = "is open for writing in a process on this machine"
-_PROTECTED: Final = "a run cannot change source or hidden files"
-_OUTSIDE: Final = "a run cannot write outside the project"
+_PROTECTED: Final = "a run cannot change your source or the settings of your tools"
+_OUTSIDE: Final = "a run cannot write to a path that was neither sent nor named"
 _RECOVERED: Final = "another run wrote it to this project's copy, through a remembered path"
 _LINK: Final = "links that point outside the run's files are not returned"
+
+_OWN_OUTPUT: Final = (
+    "Give each run its own output, such as a directory with its seed in the name, or submit the "
+    "runs to one named machine."
+)
+_COPY: Final = "cp -RP --backup=numbered --preserve=timestamps"
 
 _SEARCHED_DELIVERIES_MAX: Final = 30
 """The search for the origin of a conflict holds the project's lock, and a list can be large."""
@@ -78,35 +87,85 @@ class Receipt:
             yield "No results were copied into the project."
         else:
             yield "It has changed no file. Writes to paths that were not sent stay on that machine."
+        appended = (one.new.path for one in self._plan.appends if one.new.path not in self._places)
+        if names := self._names(appended):
+            yield f"Its rows are appended to {names}"
         if fetched.project != fetched.original:
             yield f"The project has been moved from {fetched.original} to {fetched.project}"
-        replaced = (c.new for group in self._plan.groups for c in group if c.is_replacement)
-        if names := self._names(one.path for one in replaced if os.path.lexists(area.backup(one))):
-            yield f"The earlier content of {names} is in {self._shown(area.replaced)}"
+        replaced = [change.new for change in self._plan.changes if change.is_replacement]
+        for top in (area.replaced, area.replaced_outside):
+            backups = ((one, area.backup(one)) for one in replaced)
+            kept = (one for one, at in backups if is_within(at, str(top)) and os.path.lexists(at))
+            if names := self._names(one.path for one in kept):
+                yield f"The earlier content of {names} is in {self._shown(top)}"
         if names_log and size_of(area.log):
             yield f"Its output is in {self._shown(area.log)}"
-        changes = (change for group in self._plan.groups for change in group)
+        changes = self._plan.changes
         new = (c.new for c in changes if not (c.is_replacement or c.new.path in self._places))
         if note := note_on_results((state.name, self._shown(state.name)) for state in new):
             yield f"note: {note}"
         yield from (f"warning: {text}" for text in self._warnings())
 
+    def missing(self) -> MissingResults:
+        """Return the changes that have not taken effect, with the run's error."""
+        plan = self._plan
+        paths = {*self._places, *plan.conflicts, *plan.protected, *plan.links, *self._failures}
+        paths -= {path for path in paths if path.startswith(RECOVERED + b"/")}
+        needed = [path for path in sorted(paths) if not is_log(os.fsdecode(path))]
+        if not needed:
+            return MissingResults(tuple(sorted(paths)))
+        error = f"its results have not arrived: {self._names(needed)}"
+        hint = " ".join(self._remedies(set(needed)))
+        return MissingResults(tuple(sorted(paths)), as_reason(single_line(error)), as_reason(hint))
+
+    def _remedies(self, needed: set[bytes]) -> Iterator[str]:
+        area, plan = self._area, self._plan
+        if conflicts := [path for path in plan.conflicts if path in needed or plan.obstacles]:
+            yield _OWN_OUTPUT
+            sent = self._fetched.submitted.by_path()
+            unsent = (one for one in conflicts if one not in sent)
+            if path := next((one for one in unsent if self._conflicts[one] == _CONFLICT), None):
+                yield f"To let a run change {self._names([path])}, add {self._with(path)}."
+        if protected := needed.intersection(plan.protected):
+            yield (
+                f"If {self._names(sorted(protected))} is an earlier output, delete it before the "
+                "next run. Otherwise, let the script write into a new directory."
+            )
+        if foreign := sorted(needed.intersection(plan.foreign)):
+            directory = os.path.dirname(foreign[0])
+            created = shell_word(os.fsdecode(directory))
+            yield f"For later runs: mkdir -p {created}, and add {self._with(directory)}."
+        if needed.intersection(plan.links):
+            yield "Let the script copy the file instead of linking it, or add --with TARGET."
+        staged = [path for path in sorted(needed) if path in self._places]
+        if any(is_within(self._places[path], str(area.files)) for path in staged):
+            source, target = shell_word(f"{area.files}/."), shell_word(area.project)
+            yield f"To take this run's files nevertheless: {_COPY} {source} {target}"
+        elif staged:
+            yield f"This run's files are listed in {area.reasons}"
+
+    def _with(self, path: bytes) -> str:
+        return f"--with {shell_word(self._shown(os.fsdecode(path)))}"
+
+    def _place_for(self, paths: Iterable[bytes]) -> str:
+        """Return the directories in which some results are staged."""
+        area = self._area
+        inside = {is_within(os.fsdecode(path), area.project) for path in paths}
+        return " and ".join(self._shown(area.files if one else area.outside) for one in inside)
+
     def _warnings(self) -> Iterator[str]:
         area, plan = self._area, self._plan
-        place = self._shown(area.files)
         for cause in dict.fromkeys(self._conflicts.values()):
-            names = self._names(path for path, one in self._conflicts.items() if one == cause)
-            yield f"conflict: {names} {cause}. This run's version is in {place}"
+            paths = [path for path, one in self._conflicts.items() if one == cause]
+            place = self._place_for(paths)
+            yield f"conflict: {self._names(paths)} {cause}. This run's version is in {place}"
         yield from self._failure_warnings()
         if names := self._names(plan.protected):
-            yield f"{_PROTECTED}: {names}. Any new version is in {place}"
+            yield f"{_PROTECTED}: {names}. Any new version is in {self._place_for(plan.protected)}"
         if names := self._names(self._with_reason(_OUTSIDE)):
-            yield f"results outside the project are in {self._shown(area.outside)}: {names}"
-        if names := self._names(self._with_reason(self._companion_reason())):
-            yield (
-                f"also kept in {place}: {names}, because {self._companion_reason()}. Move them "
-                "yourself, or give each run its own output directory"
-            )
+            yield f"{_OUTSIDE}: {names}. The run's version is in {self._shown(area.outside)}"
+        if paths := self._with_reason(reason := self._companion_reason()):
+            yield f"also kept in {self._place_for(paths)}: {self._names(paths)}, because {reason}"
         if recovered := [self._shown(self._places[one]) for one in self._with_reason(_RECOVERED)]:
             yield (
                 "a run on another device has written to this project's copy, through a path that "
@@ -123,7 +182,7 @@ class Receipt:
         for error, paths in by_error.items():
             places = [self._shown(self._places[path]) for path in paths if path in self._places]
             where = f". The run's version is {format_names(places)}" if places else ""
-            yield f"{self._names(paths)} could not be moved into the project ({error}){where}"
+            yield f"{self._names(paths)} could not be moved into place ({error}){where}"
 
     def _place_of(self, state: PathState) -> str:
         """Return the path of a result that has not arrived; empty for any other one."""
@@ -141,15 +200,16 @@ class Receipt:
     def _find_reasons(self) -> dict[bytes, str]:
         plan = self._plan
         reasons = dict.fromkeys(self._places, self._companion_reason())
+        foreign = set(plan.foreign)
         for path in self._places:
             if path.startswith(RECOVERED + b"/"):
                 reasons[path] = _RECOVERED
-            elif not is_within(os.fsdecode(path), self._area.project):
+            elif path in foreign:
                 reasons[path] = _OUTSIDE
         reasons |= dict.fromkeys(plan.protected, _PROTECTED)
         reasons |= {path: f"your file {cause}" for path, cause in self._conflicts.items()}
         for path, error in self._failures.items():
-            reasons[path] = f"{self._names([path])} could not be moved into the project ({error})"
+            reasons[path] = f"{self._names([path])} could not be moved into place ({error})"
         return reasons
 
     def _companion_reason(self) -> str:

@@ -1,17 +1,27 @@
-"""Recognizes the results that do not belong with the others: tables, own directories and links.
+"""Recognizes kinds of results: source, logs, tables, own directories and the links of loggers.
 
-Names and sizes are the only evidence. A wrong "no" only keeps more results staged.
+Names and sizes are the only evidence.
 """
 
 import os
 import re
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Final
 
 from greedw_daemon.whole_runs.path_lists import PathState
 from greedw_p2p.record import DIGEST_BYTES
 from greedw_p2p.shipping.manifest import DataStream, FileContent, new_hash
 
+SOURCE_NAME: Final = re.compile(
+    r".*\.(py[ciwx]?|pxd|so|ipynb|(ba|z)?sh|sbatch|slurm|c|cc|cpp|cuh?|h|hpp|r|jl|rs|go|lua)"
+    r"|(GNU)?makefile|dockerfile|pyproject\.toml|setup\.cfg|requirements.*\.txt|\.envrc",
+    re.IGNORECASE,
+)
+_LOG: Final = re.compile(
+    r".*\.(log(\.\d+)?|out|err|wandb)|([^/]*[._-])?(logs?|stdout|stderr)(\.txt)?|.*tfevents.*",
+    re.IGNORECASE,
+)
 _TABLE: Final = re.compile(r".*\.(csv|tsv|jsonl|log|out)", re.IGNORECASE)
 _RECORD: Final = re.compile(
     r"(.*[._-])?(results?|scores?|metrics|logs?|summary|leaderboard|history|experiments|runs)"
@@ -25,17 +35,41 @@ _NUMBER: Final = re.compile(r"\d")
 _READ_BYTES: Final = 2**23
 
 
+def is_source(path: str) -> bool:
+    """Return whether a path has the name of source, or is a local script."""
+    return bool(SOURCE_NAME.fullmatch(os.path.basename(path))) or is_script(path)
+
+
+def is_script(path: str) -> bool:
+    """Return whether a file names its interpreter."""
+    if os.path.isfile(path):
+        with suppress(OSError), open(path, "rb") as file:
+            return file.read(2) == b"#!"
+    return False
+
+
+def is_log(name: str) -> bool:
+    """Return whether a run is complete without this result. ``git status`` rewrites the index."""
+    is_index = name.endswith("/.git/index")
+    return is_index or is_logger_link(name) or bool(_LOG.fullmatch(os.path.basename(name)))
+
+
+def is_model_part(name: str) -> bool:
+    """Return whether a file name is like that of a vocabulary or of a list of classes."""
+    return bool(_MODEL_PART.search(name))
+
+
 def is_shared_table(result: PathState, submitted: PathState | None, fetched: str) -> bool:
     """Return whether a file collects rows of many runs. ``fetched`` is the run's version."""
     directory, name = os.path.split(result.name)
-    if result.content is None or _MODEL_PART.search(name):
+    if result.content is None or is_model_part(name):
         return False
     if submitted is None or submitted.content is None:
         # A logger that numbers its directories gives each of the queued runs the same one.
         is_numbered = os.path.basename(directory).startswith("version_")
         return not is_numbered and bool(_TABLE.fullmatch(name) or _RECORD.fullmatch(name))
     is_longer = result.content.nbytes > submitted.content.nbytes > 0
-    return bool(_RECORD.fullmatch(name)) or (is_longer and _starts_with(fetched, submitted.content))
+    return bool(_RECORD.fullmatch(name)) or (is_longer and starts_with(fetched, submitted.content))
 
 
 def is_logger_link(name: str) -> bool:
@@ -67,7 +101,8 @@ class CommandNames:
         return directory in self._paths or directory in self._parents or bool(has_value)
 
 
-def _starts_with(path: str, start: FileContent) -> bool:
+def starts_with(path: str, start: FileContent) -> bool:
+    """Return whether a file begins with a content; raises OSError."""
     stream = DataStream([(os.fsencode(path), 0, start.nbytes)])
     found = new_hash()
     for offset in range(0, start.nbytes, _READ_BYTES):

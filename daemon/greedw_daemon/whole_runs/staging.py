@@ -1,10 +1,11 @@
-"""Moves staged results into a project, so that neither an edit nor a crash loses any content.
+"""Moves staged results to their paths, so that neither an edit nor a crash loses any content.
 
 ::
 
     greedw-runs/<run>/files/      the results that have not entered the project
-                      outside/    the results for paths outside the project
+                      outside/    the same for the paths outside the project
                       replaced/   the local files that results have replaced or removed
+                      replaced-outside/    the same for the paths outside the project
                       recovered/  the files that a run on another device has written to the copy
                       renamed/    the results whose names the file system refuses
                       command, output.log    the last versions from the run's view
@@ -15,6 +16,9 @@ and with its plan, by one rename. A group first moves all its local files away a
 there. If one has changed, they all return. Only then do the new ones move in. No rename overwrites
 a file, and every step can be repeated.
 
+A rename cannot leave its file system. For a path that may be on another one, the new and the old
+file therefore have hidden names beside that path, until ``collect`` takes them to this directory.
+
 All functions and methods block, and raise OSError.
 """
 
@@ -23,8 +27,9 @@ import fcntl
 import os
 import re
 import shutil
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +37,7 @@ from msgspec.structs import replace
 
 from greedw_daemon.system.file_systems import rename_without_replacing
 from greedw_daemon.whole_runs.activity import ActivityFile
+from greedw_daemon.whole_runs.appended_rows import AppendedRows, append_once
 from greedw_daemon.whole_runs.delivery_plan import (
     DeliveryPlan,
     LocalFiles,
@@ -52,6 +58,7 @@ from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.file_layout import entry_key, is_within
 
 _PLAN: Final = ".plan"
+_JOURNAL: Final = ".appending-"
 _DISK_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS})
 """The errors that end a delivery, which is then repeated. Any other one concerns a single path."""
 
@@ -93,6 +100,7 @@ class StagingArea:
         self.files: Final = self.path / "files"
         self.outside: Final = self.path / "outside"
         self.replaced: Final = self.path / "replaced"
+        self.replaced_outside: Final = self.path / "replaced-outside"
         self.recovered: Final = self.path / "recovered"
         self.log: Final = self.path / "output.log"
         self.reasons: Final = self.path / "reasons.txt"
@@ -101,6 +109,10 @@ class StagingArea:
         self._errors: Final = self.path / ".errors"
         self._activity = activity
         self._owner = os.stat(project)
+        self._planned_for = ""
+        """The project of the plan that is being applied."""
+
+        self._is_on_own_disk = cache(self._has_own_device)
         self._directories = set[str]()
         self._failures: dict[bytes, str] = {}
         self._local = LocalFiles(
@@ -126,6 +138,8 @@ class StagingArea:
         shutil.rmtree(draft.path, ignore_errors=True)
         try:
             self._make_directory(str(draft.path))
+            with suppress(OSError):  # FAT has no permissions
+                draft.path.chmod(0o700)  # the files may come from private directories
             draft.fill(plan, fetched, kept)
             if kept:
                 self._hide_from_git()
@@ -171,23 +185,39 @@ class StagingArea:
 
     def backup(self, state: PathState) -> str:
         """Return the place for a path's earlier file."""
-        return f"{self.replaced}{state.name[len(self.project) :]}"
+        if self._has(state.name):
+            return f"{self.replaced}{state.name[len(self.project) :]}"
+        return f"{self.replaced_outside}{state.name}"
 
     def apply(self) -> None:
         """Apply the plan."""
         plan = unpack((self.path / _PLAN).read_bytes(), DeliveryPlan)
-        changes = [change for group in plan.groups for change in group]
+        self._planned_for = os.fsdecode(plan.project)
+        changes = plan.changes
         written = open_for_writing(changes)
         for group in plan.groups:
             self._apply_group(group, written)
-        backups = (self.backup(change.new) for change in changes if change.is_replacement)
+        for rows in plan.appends:
+            with self._noting_failure(rows.new):
+                self._append(rows)
+        backups = (self._old_place(change.new) for change in changes if change.is_replacement)
         self._activity.progress("writing them to the project's disk")
-        sync_paths([*(change.new.name for change in changes), *backups], Path(self.project))
+        self._sync([*(change.new.name for change in changes), *backups])
         if self._failures:
             with suppress(OSError):  # the receipt then lacks the errors' texts
                 failures = *plan.failures, *self._failures.items()
                 self._errors.write_bytes(pack(replace(plan, failures=failures)))
         (self.path / _PLAN).rename(self._done)
+
+    def collect(self) -> None:
+        """After ``apply``, take the files that are beside their paths to this directory."""
+        plan = self.applied_plan()
+        far = [change for change in plan.changes if self._is_far(change.new)]
+        new = [(self._new_place(change.new), self.staged(change.new)) for change in far]
+        old = [(self._old_place(change.new), self.backup(change.new)) for change in far]
+        self._transfer([one for one in (*new, *old) if os.path.lexists(one[0])])
+        if not plan.failures:
+            _finish_directories([change for change in far if change.old.kind is PathKind.DIRECTORY])
 
     def applied_plan(self) -> DeliveryPlan:
         """Return the plan after ``apply``, with its failures."""
@@ -199,6 +229,8 @@ class StagingArea:
         """Remove the plan and the empty directories."""
         self._errors.unlink(missing_ok=True)
         self._done.unlink(missing_ok=True)
+        for journal in self.path.glob(f"{_JOURNAL}*"):
+            journal.unlink()
         directories = [directory for directory, _, _ in os.walk(self.path, topdown=False)]
         for directory in (*directories, str(self.path.parent)):
             with suppress(OSError):
@@ -248,9 +280,84 @@ class StagingArea:
                 raise OSError(errno.ELOOP, "the host lists a result below a link")
             self._make_directory(path)
 
+    # -- other file systems -----------------------------------------------------------------------
+
+    def _is_far(self, state: PathState) -> bool:
+        return not (self._has(state.name) and self._is_on_own_disk(os.path.dirname(state.name)))
+
+    def _has_own_device(self, directory: str) -> bool:
+        try:
+            return os.stat(directory).st_dev == self._owner.st_dev
+        except OSError:
+            return self._is_on_own_disk(os.path.dirname(directory))
+
+    def _new_place(self, state: PathState) -> str:
+        """Return the place from which a result is renamed to its path."""
+        return self._beside(state, "new") if self._is_far(state) else self.staged(state)
+
+    def _old_place(self, state: PathState) -> str:
+        """Return the place to which a local file is renamed."""
+        return self._beside(state, "old") if self._is_far(state) else self.backup(state)
+
+    def _beside(self, state: PathState, suffix: str) -> str:
+        key = entry_key(bytes(self.path) + state.path).hex()
+        return f"{os.path.dirname(state.name)}/.greedw-{key}.{suffix}"
+
+    def _bring_near(self, changes: Iterable[PathChange]) -> None:
+        """Move staged results to the file systems of their paths."""
+        copied: list[tuple[str, str]] = []
+        for state in (change.new for change in changes if self._is_far(change.new)):
+            if os.path.lexists(source := self.staged(state)):
+                with self._noting_failure(state):
+                    self._copy(source, self._new_place(state))
+                    copied.append((source, self._new_place(state)))
+        self._remove_sources(copied)
+
+    def _transfer(self, moves: Sequence[tuple[str, str]]) -> None:
+        for source, target in moves:
+            self._copy(source, target)
+        self._remove_sources(moves)
+
+    def _copy(self, source: str, target: str) -> None:
+        self._make_directory(os.path.dirname(target))
+        Path(target).unlink(missing_ok=True)  # a crash may have left a part
+        if os.path.islink(source):
+            os.symlink(os.readlink(source), target)
+        else:
+            _link_or_copy(source, target, self._activity)
+            with suppress(OSError):  # FAT has no permissions
+                shutil.copystat(source, target)
+        self.give_to_owner(target)
+
+    def _remove_sources(self, moves: Sequence[tuple[str, str]]) -> None:
+        self._sync([target for _, target in moves])
+        for source, _ in moves:
+            os.unlink(source)
+        self._sync([source for source, _ in moves])
+
+    def _sync(self, paths: Iterable[str]) -> None:
+        by_top: dict[str, list[str]] = {}
+        for path in paths:
+            parent = os.path.dirname(path)
+            is_near = self._has(path) and self._is_on_own_disk(parent)
+            by_top.setdefault(self.project if is_near else parent, []).append(path)
+        for top, inner in by_top.items():
+            with suppress(FileNotFoundError, PermissionError):  # the path has a failure
+                sync_paths(inner, Path(top))
+
     # -- applying ---------------------------------------------------------------------------------
 
-    def _apply_group(self, group: Sequence[PathChange], written: set[bytes]) -> None:
+    def _append(self, rows: AppendedRows) -> None:
+        """The removal of the staged file marks the rows as appended."""
+        if not os.path.lexists(staged := self.staged(rows.new)):
+            return
+        if not self._is_reachable(rows.new):
+            self._failures[rows.new.path] = _CHANGED
+            return
+        append_once(rows, staged, self.path / f"{_JOURNAL}{entry_key(rows.new.path).hex()}")
+        os.unlink(staged)
+
+    def _apply_group(self, group: Sequence[PathChange], written: Collection[bytes]) -> None:
         waiting = [change for change in group if self._is_waiting(change)]
         replacing = [change for change in waiting if change.is_replacement]
         others = [change for change in waiting if not change.is_replacement]
@@ -258,8 +365,10 @@ class StagingArea:
             self._failures |= {change.new.path: _CHANGED for change in changed}
             self._move_back(replacing)
             return
+        self._bring_near(waiting)
         try:
-            is_free = all(map(self._try_to_move_away, replacing))
+            is_free = not any(change.new.path in self._failures for change in replacing)
+            is_free = is_free and all(map(self._try_to_move_away, replacing))
         except OSError:
             self._move_back(replacing)
             raise
@@ -276,19 +385,22 @@ class StagingArea:
 
     def _is_waiting(self, change: PathChange) -> bool:
         has_file = change.new.kind in {PathKind.FILE, PathKind.LINK}
-        return not has_file or os.path.lexists(self.staged(change.new))
+        places = {self.staged(change.new), self._new_place(change.new)}
+        return not has_file or any(map(os.path.lexists, places))
+
+    def _is_reachable(self, state: PathState) -> bool:
+        parent = os.path.dirname(state.name)
+        # The plan may also be in a copy of the project for which it was made.
+        is_own = self._has(parent) or self._planned_for == self.project
+        return is_own and self._local.is_real(parent)
 
     def _is_in_place(self, change: PathChange) -> bool:
-        """Return whether a path is still in the project, and no new file has taken it."""
-        name = change.new.name
-        parent = os.path.dirname(name)
-        # The plan may also be in a copy of the project for which it was made.
-        if not (self._has(parent) and self._local.is_real(parent)):
-            return False
+        """Return whether a path is still where it was planned, and no new file has taken it."""
         is_new_file = (
             change.old.kind is PathKind.ABSENT and change.new.kind is not PathKind.DIRECTORY
         )
-        return not (is_new_file and os.path.lexists(name))
+        is_taken = is_new_file and os.path.lexists(change.new.name)
+        return self._is_reachable(change.new) and not is_taken
 
     def _try_to_move_away(self, change: PathChange) -> bool:
         with self._noting_failure(change.new):
@@ -299,7 +411,7 @@ class StagingArea:
 
     def _move_away(self, old: PathState) -> bool:
         """Move a local file to its backup. Return whether it is the one that the plan has seen."""
-        backup = self.backup(old)
+        backup = self._old_place(old)
         if not os.path.lexists(backup):
             is_link = old.kind is PathKind.LINK
             if not os.path.lexists(old.name) or (is_link and not _is_link_like(old)):
@@ -313,7 +425,7 @@ class StagingArea:
         for change in changes:
             if self._is_in_place(change):
                 with suppress(OSError):  # it has not left, or the user has saved a newer file
-                    rename_without_replacing(self.backup(change.old), change.old.name)
+                    rename_without_replacing(self._old_place(change.old), change.old.name)
 
     def _move_in(self, change: PathChange) -> None:
         new = change.new
@@ -321,16 +433,17 @@ class StagingArea:
             self._make_directory(new.name)
         elif new.kind is not PathKind.ABSENT:
             self._make_directory(os.path.dirname(new.name))
-            rename_without_replacing(self.staged(new), new.name)
+            rename_without_replacing(self._new_place(new), new.name)
             if change.old.kind is new.kind is PathKind.LINK and is_logger_link(new.name):
-                os.unlink(self.backup(new))
+                os.unlink(self._old_place(new))
 
     @contextmanager
     def _noting_failure(self, state: PathState) -> Generator[None]:
         try:
             yield
         except OSError as error:
-            if error.errno in _DISK_ERRORS:
+            # A problem of another disk must not block all deliveries to the project.
+            if error.errno in _DISK_ERRORS and not (self._planned_for and self._is_far(state)):
                 raise
             self._failures.setdefault(state.path, error.strerror or str(error))
 

@@ -20,6 +20,7 @@ from greedw_daemon.control.whole_run_calls import (
     WholeRunWait,
 )
 from greedw_daemon.whole_runs.delivery import deliver
+from greedw_daemon.whole_runs.delivery_records import read_missing
 from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, sent_run_ids, size_of
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
@@ -286,6 +287,10 @@ class WholeRunFollower(Follower):
         if outcome.reason:
             print_stderr(f"warning: {outcome.reason}")
         state = f"has ended with exit code {outcome.exit_code}" if outcome.exit_code else "finished"
+        missing = read_missing(self._files)
+        if missing.error and not outcome.exit_code:
+            print_stderr(f"The command has ended on {host}. {receipt}")
+            raise DaemonError(f"the run {self._id} has failed: {missing.error}", hint=missing.hint)
         print_stderr(f"The run {state} on {host}. {receipt}")
         return outcome.exit_code
 
