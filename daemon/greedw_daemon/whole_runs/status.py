@@ -15,6 +15,7 @@ from greedw_daemon.runs.status import (
     duration_text,
     idle_gpu_text,
 )
+from greedw_daemon.whole_runs.delivery_records import read_missing
 from greedw_daemon.whole_runs.directories import HostedFiles, SentFiles
 from greedw_p2p.ids import NodeId
 from greedw_p2p.log.history import RunState
@@ -74,19 +75,22 @@ def ended_status(run: SentRun, files: SentFiles) -> RunStatus:
     """Describe a run that has ended; raises StateDirError."""
     assert run.outcome is not None, "an ended run has an outcome"
     state = RunState.STOPPED if run.outcome.ending is Ending.STOPPED else RunState.FAILED
-    state = RunState.FINISHED if run.is_finished else state
+    missing = read_missing(files)
+    state = RunState.FINISHED if run.is_finished and not missing.error else state
     reasons = run.outcome.reason.splitlines()
     if run.is_finished:
         reasons = [f"warning: {reason}" for reason in reasons]
+    if missing.error:
+        reasons += missing.error, missing.hint
     lines = *reasons, *files.read_receipt().splitlines()
     details = WholeRunDetails(
         run.host_name, run.outcome.exit_code, lines, run.placement.device, run.warnings
     )
     if files.loss.exists():
         details = replace(details, problems=lines, is_lost=True)
-    elif not run.is_finished:
+    elif state is not RunState.FINISHED:
         details = replace(details, problems=tuple(reasons))
-    return _sent_status(run, files, state, "", details)
+    return replace(_sent_status(run, files, state, "", details), is_closed=run.is_finished)
 
 
 def resubmission_advice(run: SentRun) -> str:
@@ -202,6 +206,5 @@ def _status(
         is_local,
         submission.started_s,
         waits_for=waits_for,
-        is_closed=state is RunState.FINISHED,
         whole=replace(details, is_shared=submission.is_shared),
     )
