@@ -23,11 +23,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from greedw_daemon.cluster.state_files import read_file
-from greedw_daemon.whole_runs.delivery_plan import SOURCE_NAME
 from greedw_daemon.whole_runs.directories import SentFiles, read_submission, size_of
 from greedw_daemon.whole_runs.expected_files import ExpectedFiles
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
-from greedw_daemon.whole_runs.result_kinds import is_text_table
+from greedw_daemon.whole_runs.result_kinds import SOURCE_NAME, is_text_table
 from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_daemon.whole_runs.run_view import restart_command
 from greedw_p2p.program_errors import format_names
