@@ -23,6 +23,9 @@ COMMAND_FILE: Final = ".greedw-command"
 PATHS_FILE: Final = ".greedw-paths"
 """The main files of a run's two programs."""
 
+LISTINGS_FILE: Final = ".greedw-listings"
+"""The order of each directory in a project's program, as ``startup/sitecustomize.py`` reads it."""
+
 RESULTS_DIRECTORY: Final = "greedw-runs"
 """The directory in a project for the results that stay staged, and for replaced files."""
 
@@ -183,6 +186,14 @@ class SharedTraining(Record, frozen=True):
         return self.ranks is not None or bool(json.loads(self.options).get("together"))
 
 
+class UnsentSamples(Record, frozen=True):
+    """A sent list, one of its samples that is not sent, and the values of ``--with`` for them."""
+
+    list: bytes
+    example: bytes
+    places: tuple[bytes, ...]
+
+
 class WholeCommand(Record, frozen=True):
     """The parts of a command that ``LaunchSettings`` lacks.
 
@@ -196,6 +207,7 @@ class WholeCommand(Record, frozen=True):
         task: equal for the runs of one script.
         typed: the words before greedw has removed an interpreter or ``uv run`` from them.
         options: those of ``greedw run`` that a new submission needs, and that no other field has.
+        given: the resolved paths of ``--with``.
         source_paths: paths outside the project that only the source names. They may be outputs.
         home: the user's home directory.
         has_input: whether the command would have had an input, which the run does not get.
@@ -220,6 +232,8 @@ class WholeCommand(Record, frozen=True):
     typed: tuple[bytes, ...] = ()
     options: tuple[str, ...] = ()
     training: SharedTraining | None = None
+    given: tuple[bytes, ...] = ()
+    unsent_samples: tuple[UnsentSamples, ...] = ()
     source_paths: tuple[bytes, ...] = ()
     home: bytes = b""
     has_input: bool = False
