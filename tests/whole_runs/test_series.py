@@ -3,7 +3,6 @@
 The oracle is a copy of the project, in which each command and each edit happens at once.
 """
 
-import os
 import random
 import re
 import shlex
@@ -158,18 +157,34 @@ def test_edit_between_two_submissions_wins_over_the_earlier_result(office):
     assert Path("greedw-runs", first, "files/settings").read_text() == "found"
 
 
-def test_attached_run_continues_a_pipeline_and_names_its_future_output(office):
+@pytest.mark.parametrize(
+    ("first", "argument"),
+    [("prepare.py", "nothing"), ("train.py", "out/*")],
+    ids=["steps", "sweep"],
+)
+def test_attached_run_passes_neither_a_pipeline_nor_a_sweep_that_it_names(office, first, argument):
     shutil.copy("train.py", "prepare.py")
-    series = Series(office, {})
-    assert office.greedw("run", "--on", "desk", "--detach", "prepare.py", "gate('go')").code == 0
-    series.run("write('out/model', os.path.abspath('out'))")
-    code = "write('score', str(os.path.exists(sys.argv[2])))"
-    last = office.start("run", "--on", "desk", "train.py", code, os.path.abspath("out/model"))
+    for words in (first, "gate('go')"), ("train.py", "write(sys.argv[2], '')", "out/model"):
+        assert office.greedw("run", "--on", "desk", "--detach", *words).code == 0
+    code = "write('score', str(os.path.exists('out/model')))"
+    last = office.start("run", "--on", "desk", "train.py", code, argument)
     runs = office.laptop.status
     office.wait(lambda: [run["state"] for run in runs()["runs"]].count("queued") == 2, "the queue")
     office.open("go")
     last.communicate(timeout=WAIT_S)
     assert (last.returncode, Path("score").read_text()) == (0, "True")
+
+
+def test_run_may_name_an_earlier_runs_output_outside_the_project(office, tmp_path):
+    code = "write('score', Path(Path(sys.argv[2]).read_text()).read_text())"
+    first = "gate('go'); write('model', 'new'); write(sys.argv[2], os.path.abspath('model'))"
+    for one in (first, code):
+        done = office.greedw(
+            "run", "--on", "desk", "--detach", "train.py", one, tmp_path / "best.txt"
+        )
+    office.open("go")
+    done = office.greedw("run", "--attach", done.out.strip())
+    assert (done.code, Path("score").read_text()) == (0, "new"), done.err
 
 
 def test_resumed_runs_get_the_results_of_finished_and_of_resumed_earlier_runs(office):

@@ -60,6 +60,18 @@ def test_origins_take_turns_and_attached_runs_pass_their_own_sweep(events, start
     assert starts_of(events) == starts
 
 
+@pytest.mark.parametrize(
+    ("series", "inherits", "first"), [(b"p", True, None), (b"p", False, "a2"), (b"q", True, "a2")]
+)
+def test_run_that_inherits_waits_for_an_unprepared_one_of_its_project(series, inherits, first):
+    early, late = order_of("a1"), order_of("a2")
+    early = replace(early, submission=replace(early.submission, series=b"p"))
+    late = replace(late, submission=replace(late.submission, series=series, inherits=inherits))
+    facts = QueueFacts((early, late), (), [late.attempt], {}, (), True)
+
+    assert advance_queue(HostQueue(), facts).device_holder == first
+
+
 def shared_order(name):
     order = order_of(name)
     return replace(order, submission=replace(order.submission, is_shared=True))

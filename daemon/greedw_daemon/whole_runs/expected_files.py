@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_daemon.whole_runs.path_lists import RECOVERED, PathKind, PathList, PathState
+from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState, WholeCommand
 from greedw_daemon.whole_runs.result_kinds import is_text_table
 
 
@@ -26,7 +26,9 @@ class ExpectedFiles:
             runs on two devices.
     """
 
-    def __init__(self, snapshot: PathList) -> None:
+    def __init__(self, snapshot: PathList, command: WholeCommand) -> None:
+        """Only the paths that the command has sent or named get results."""
+        self._prefixes = command.prefixes
         self.changes: Final[dict[bytes, PathState]] = {}
         self.writers: Final[dict[bytes, str]] = {}
         self.unknown: Final = set[bytes]()
@@ -46,9 +48,11 @@ class ExpectedFiles:
         removed: list[PathState] = []
         for new, starts in _changes(results):
             path, current = new.path, self.state(new.path)
+            if not (path + b"/").startswith(self._prefixes):
+                continue
             if not (any(map(current.has_content_of, starts)) and self._has_parents(path)):
                 is_rivaled = path in self.changes and not current.has_content_of(new)
-                if is_rivaled or is_text_table(new.name):
+                if is_rivaled or _may_have_rows(new, starts):
                     self.unknown.add(path)
                     self.writers[path] = run
                 continue
@@ -89,6 +93,15 @@ def with_changes(snapshot: PathList, changes: Iterable[PathState]) -> PathList:
     return replace(snapshot, states=present.states)
 
 
+def _may_have_rows(new: PathState, starts: Iterable[PathState]) -> bool:
+    """Return whether a delivery may add a result's lines to another version of its file."""
+    if new.content is None:
+        return False
+    sizes = (one.content.nbytes for one in starts if one.content is not None)
+    has_grown = any(nbytes < new.content.nbytes for nbytes in sizes)
+    return is_text_table(new.name) or (has_grown and new.name.endswith((".txt", ".md", ".dat")))
+
+
 def _changes(results: PathList) -> Iterator[tuple[PathState, list[PathState]]]:
     """Yield each changed path in order, with the states from which the run has started."""
     starts = defaultdict[bytes, list[PathState]](list)
@@ -96,6 +109,5 @@ def _changes(results: PathList) -> Iterator[tuple[PathState, list[PathState]]]:
         starts[state.path].append(state)
     states = results.by_path()
     for path in sorted({*states, *starts}):
-        if not path.startswith(RECOVERED):
-            # A path without a result is one that a later attempt has removed again.
-            yield states.get(path) or PathState(path), starts[path] or [PathState(path)]
+        # A path without a result is one that a later attempt has removed again.
+        yield states.get(path) or PathState(path), starts[path] or [PathState(path)]

@@ -37,7 +37,7 @@ def inherit(files: HostedFiles, command: WholeCommand, snapshot: PathList) -> St
     sources: dict[FileContent, SpareFile] = {}
     if not (command.inherits and command.earlier):
         return StartingFiles(snapshot, sources)
-    expected = ExpectedFiles(snapshot)
+    expected = ExpectedFiles(snapshot, command)
     inherited: list[tuple[str, int]] = []
     index = files.project_copy(command.project).read_index()
     room = shutil.disk_usage(files.path).free // 2

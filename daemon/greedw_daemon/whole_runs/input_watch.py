@@ -3,7 +3,7 @@
 There are three sources:
 
 1. Access times show the files that any program has read, also in native code.
-2. ``input_hook`` logs what Python opens, looks for and lists, also if it does not exist.
+2. ``startup/greedw_use_log.py`` logs what Python opens, looks for and lists, also if it is missing.
 3. A shell's tests and patterns leave no trace, so the paths in its text count as examined.
 
 On a file system without access times, an examined file counts as read.
@@ -16,7 +16,6 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 from typing import Final
 
 from greedw_daemon.store.project_copies import Version, version_of
@@ -25,20 +24,17 @@ from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.result_kinds import is_text_table
 from greedw_daemon.whole_runs.run_inputs import RunInputs, Use
 
-_HOOK_DIRECTORY: Final = str(Path(__file__).absolute().with_name("input_hook"))
 _UNREAD_NS: Final = 0
 _USES: Final = {use.value: use for use in Use}
-_SHELL_WORD: Final = re.compile(rb"(-[defrs] +[\"']?)?([\w./*?@+-]+)")
+_SHELL_WORD: Final = re.compile(rb"(?:(-[defrs] |>>?) *[\"']?)?([\w./*?@+-]+)")
 _PATH_LIKE: Final = re.compile(rb"/|\.[A-Za-z*]")
 _SCRIPT_BYTES_MAX: Final = 2**20
 
 
-def hook_variables(files: HostedFiles, root: str, variables: Mapping[str, str]) -> dict[str, str]:
-    """Create an attempt's log, and return its command's variables with the hook."""
+def create_use_log(files: HostedFiles, root: str) -> dict[str, str]:
+    """Create an attempt's log, and return the variables that make Python write to it."""
     files.use_log.touch()
-    modules = os.pathsep.join(filter(None, (_HOOK_DIRECTORY, variables.get("PYTHONPATH"))))
-    own = {"PYTHONPATH": modules, "_GREEDW_USE_LOG": str(files.use_log), "_GREEDW_USE_ROOT": root}
-    return {**variables, **own}
+    return {"_GREEDW_USE_LOG": str(files.use_log), "_GREEDW_USE_ROOT": root}
 
 
 def mark_unread(path: bytes) -> Version:
@@ -57,7 +53,7 @@ class InputSearch:
         self._files = files
         self._command = command
         self._root = root
-        self._places = tuple(one + b"/" for one in (*command.places.values(), *command.new_paths))
+        self._places = command.prefixes
         self._real_directory = cache(os.path.realpath)
 
     def find(
@@ -70,11 +66,12 @@ class InputSearch:
                 uses[use].add(one)
         if _keeps_access_times(bytes(self._files.baseline)):
             accessed = {name for name, one in after.items() if _is_read(name, one, before)}
-            uses[Use.READ] |= accessed - uses[Use.WRITTEN]
+            # The live copy reads the files that a command writes.
+            uses[Use.READ] |= accessed - uses[Use.WRITTEN] - uses[Use.APPENDED]
         else:
             files = (name for name in uses[Use.EXAMINED] & after.keys() if before.get(name))
             uses[Use.READ] |= {name for name in files if before[name] == version_of(after[name])}
-        kinds = Use.READ, Use.EXAMINED, Use.LISTED, Use.PATTERN
+        kinds = Use.READ, Use.EXAMINED, Use.LISTED, Use.PATTERN, Use.APPENDED
         return RunInputs(*(self._in_places(uses[use]) for use in kinds))
 
     def _logged_uses(self) -> Iterator[tuple[Use, bytes]]:
@@ -87,21 +84,22 @@ class InputSearch:
         if self._command.is_python:
             return
         texts = [b" ".join(self._command.words)]
-        for name in dict.fromkeys(self._names_in(texts[0])):
+        for _, name in dict.fromkeys(self._uses_in(texts[0])):
             if name.endswith(b".sh") or self._is_program(name):
                 with suppress(OSError), open(self._root + name, "rb") as file:
                     texts.append(file.read(_SCRIPT_BYTES_MAX).partition(b"\0")[0])
-        for name in self._names_in(b"\n".join(texts)):
-            yield Use.PATTERN if b"*" in name or b"?" in name else Use.EXAMINED, name
+        yield from self._uses_in(b"\n".join(texts))
 
     def _is_program(self, name: bytes) -> bool:
         return name == os.path.normpath(os.path.join(self._command.working, self._command.words[0]))
 
-    def _names_in(self, text: bytes) -> Iterator[bytes]:
-        for test, word in _SHELL_WORD.findall(re.sub(rb"(?m)^\s*#.*", b"", text)):
-            if test or _PATH_LIKE.search(word):
-                path = os.path.join(self._command.working, word.removeprefix(self._root))
-                yield os.path.normpath(path)
+    def _uses_in(self, text: bytes) -> Iterator[tuple[Use, bytes]]:
+        for operator, word in _SHELL_WORD.findall(re.sub(rb"(?m)^\s*#.*", b"", text)):
+            if operator == b">" or not (operator or _PATH_LIKE.search(word)):
+                continue
+            path = os.path.join(self._command.working, word.removeprefix(self._root))
+            use = Use.PATTERN if b"*" in word or b"?" in word else Use.EXAMINED
+            yield Use.APPENDED if operator == b">>" else use, os.path.normpath(path)
 
     def _resolved(self, name: bytes) -> bytes:
         directory, entry = os.path.split(self._root + name)
@@ -116,7 +114,6 @@ class InputSearch:
 def _is_read(name: bytes, status: os.stat_result, before: Mapping[bytes, Version]) -> bool:
     if not (version := before.get(name)) or status.st_atime_ns == _UNREAD_NS:
         return False
-    # The live copy reads a table that grows.
     is_same_file = status.st_ino == version[-1] and not is_text_table(os.fsdecode(name))
     return is_same_file or version == version_of(status)
 

@@ -7,7 +7,8 @@ Rules:
 1. A run is *outdated* if one of its inputs differs between the files with which it has started,
    and its snapshot with the results of all earlier runs. It fails, and its results stay staged.
 2. Its delivery therefore waits until the earlier runs have ended, unless it has used only source.
-   A failed run waits only if its last output names a path that it has not found.
+   That also keeps the rows of a table in order. A failed run waits only if its last output names
+   a path that it has not found.
 3. A path that the run has looked for and then created is no input if it is a directory or a table,
    or if the earlier run has created the same content, such as a downloaded data set.
 4. A run is delivered after the runs whose results it has inherited.
@@ -130,7 +131,7 @@ class OrderCheck:
     def _open_inputs(self) -> Iterator[bytes]:
         inputs = self._inputs
         states = self._snapshot.by_path() | self._own
-        for path in (*inputs.read, *inputs.examined):
+        for path in (*inputs.read, *inputs.examined, *inputs.appended):
             is_directory = path in states and states[path].kind is PathKind.DIRECTORY
             if not (is_directory or SOURCE_NAME.fullmatch(os.fsdecode(os.path.basename(path)))):
                 yield path
@@ -147,7 +148,7 @@ class OrderCheck:
     # -- the files that it has seen, and those that it should have seen ---------------------------
 
     def _starting_files(self, results: PathList) -> ExpectedFiles:
-        seen = ExpectedFiles(self._snapshot)
+        seen = ExpectedFiles(self._snapshot, self._command)
         for run, number in results.history.inherited:
             if run in self._run.earlier:
                 with suppress(FileNotFoundError):  # its results then count as the user's changes
@@ -156,7 +157,7 @@ class OrderCheck:
         return seen
 
     def _expected_files(self, earlier: Sequence[SentRun]) -> ExpectedFiles:
-        expected = ExpectedFiles(self._snapshot)
+        expected = ExpectedFiles(self._snapshot, self._command)
         for run in earlier:
             newest = SentFiles.of(self._files.state_dir, run)
             attempts = newest, *reversed(newest.earlier())
@@ -200,7 +201,8 @@ class OrderCheck:
         own = self._own.get(new.path)
         if own is None or old.kind is not PathKind.ABSENT:
             return False
-        return own.has_content_of(new) or (own.kind is new.kind and is_text_table(new.name))
+        is_table = new.path in self._inputs.appended or is_text_table(new.name)
+        return own.has_content_of(new) or (own.kind is new.kind and is_table)
 
     def _problem(self, paths: Sequence[bytes], writer: SentRun, seen: ExpectedFiles) -> str:
         existing = [path for path in paths if seen.state(path).kind is not PathKind.ABSENT]

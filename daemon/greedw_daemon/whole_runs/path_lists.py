@@ -240,6 +240,12 @@ class WholeCommand(Record, frozen=True):
     earlier: tuple[JobIdField, ...] = ()
     inherits: bool = False
 
+    @property
+    def prefixes(self) -> tuple[bytes, ...]:
+        """The sent and the named paths, each with a final slash."""
+        places = *self.places.values(), *self.new_paths, *self.source_paths
+        return tuple(one + b"/" for one in places)
+
 
 def sync_paths(paths: Collection[str], top: Path) -> None:
     """Make files and directories durable, with their parents up to ``top``; raises OSError."""

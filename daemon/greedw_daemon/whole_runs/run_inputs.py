@@ -10,12 +10,13 @@ from greedw_p2p.shipping.bundle import UNPACKED_BYTES_MAX
 
 
 class Use(bytes, Enum):
-    """The letters in the log of ``input_hook``."""
+    """The letters in the log of ``startup/greedw_use_log.py``."""
 
     READ = b"R"
     EXAMINED = b"E"
     LISTED = b"L"
     PATTERN = b"P"
+    APPENDED = b"A"
     WRITTEN = b"W"
 
 
@@ -24,15 +25,17 @@ class RunInputs(Record, frozen=True):
 
     Attributes:
         read: the files whose content the command may have used.
-        examined: the paths whose existence it has tested, and the files to which it has appended.
+        examined: the paths whose existence it has tested.
         listed: the directories that it has listed.
         patterns: the glob patterns that it has expanded.
+        appended: the files that it has opened for appending.
     """
 
     read: tuple[bytes, ...] = ()
     examined: tuple[bytes, ...] = ()
     listed: tuple[bytes, ...] = ()
     patterns: tuple[bytes, ...] = ()
+    appended: tuple[bytes, ...] = ()
 
     @classmethod
     def decode(cls, packed: bytes) -> Self:

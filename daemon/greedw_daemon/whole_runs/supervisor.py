@@ -28,7 +28,7 @@ from greedw_daemon.whole_runs.command_process import HostedCommand, processes_of
 from greedw_daemon.whole_runs.command_setup import CommandSetup
 from greedw_daemon.whole_runs.directories import HostedFiles, program_files, read_submission
 from greedw_daemon.whole_runs.gpu_check import RepeatedGpuCheck
-from greedw_daemon.whole_runs.input_watch import hook_variables
+from greedw_daemon.whole_runs.input_watch import create_use_log
 from greedw_daemon.whole_runs.missing_module import missing_module_remedy
 from greedw_daemon.whole_runs.path_lists import PathList
 from greedw_daemon.whole_runs.remembered_paths import RememberedPaths
@@ -77,7 +77,7 @@ class _AttemptSupervisor:
             arguments = setup.arguments(launch, python, base)
             variables = setup.variables(launch, python, base)
             if self._command.earlier:
-                variables = hook_variables(files, self._paths.root, variables)
+                variables |= create_use_log(files, self._paths.root)
             started = arguments
             if self._command.training is not None:
                 script = self._submission, launch, arguments, variables

@@ -124,13 +124,14 @@ def _submission(
     earlier: EarlierRuns,
 ) -> Submission:
     """Upload a run's command, and describe the run."""
+    host = chosen.choice.named
     return Submission(
         packed.upload_command(client),
         files,
         shortened(packed.line, COMMAND_CHARS_MAX),  # a sweep's runs often differ only at the end
         chosen.machine,
         int(time.time()),
-        is_attended=not options.is_detached and earlier.may_be_passed(chosen.choice.named),
+        is_attended=not options.is_detached and earlier.may_be_passed(host, options.typed),
         is_shared=options.training is not None,
         needs_quorum=options.training is not None and options.training.needs_quorum,
         series=earlier.series,

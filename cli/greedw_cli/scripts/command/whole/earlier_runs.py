@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path
 from typing import Final
@@ -24,6 +25,8 @@ from greedw_daemon.whole_runs.directories import (
 from greedw_daemon.whole_runs.path_lists import PathList, PathState, WholeCommand
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.shipping.command_data import argument_parts
+from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.whole_runs.records import SERIES_BYTES
 from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
@@ -107,15 +110,19 @@ class EarlierRuns:
         """The runs whose results have not arrived, in order."""
         return tuple(run.id for run in self._open)
 
-    def may_be_passed(self, host: NodeId | None) -> bool:
-        """Return whether the runs that wait for a named host are a sweep.
+    def may_be_passed(self, host: NodeId | None, words: Sequence[str]) -> bool:
+        """Return whether a command may start before the runs that wait for its named host.
 
-        Single runs of different scripts are the steps of a pipeline, which a new run continues.
+        It passes only a sweep, and only if it names none of its outputs. Single runs of different
+        scripts are the steps of a pipeline, which it continues.
         """
         scripts = Counter(run.script for run in self._open)
         waiting = (run for run in self._open if run.phase <= SentPhase.QUEUED)
         ahead = (run for run in waiting if host in {run.host, run.choice.named})
-        return host is None or all(scripts[run.script] > 1 for run in ahead)
+        named = [os.path.abspath(part) for part in argument_parts(words) if part]
+        return host is None or all(
+            scripts[run.script] > 1 and not self._has_output_among(run, named) for run in ahead
+        )
 
     def notes(self, sizes: Mapping[str, int | None]) -> Iterator[str]:
         """Yield the notes for a submission with these files."""
@@ -134,6 +141,19 @@ class EarlierRuns:
                 with suppress(OSError, ValueError):  # its command may still be waiting for a host
                     return _notes_path(self._state_dir, run.id).read_text().splitlines()
         return []
+
+    def _has_output_among(self, run: SentRun, paths: Sequence[str]) -> bool:
+        """Return whether paths or patterns overlap with one that a run names and has to create."""
+        if (command := self._command(run)) is None:
+            return False
+        parts = argument_parts(map(os.fsdecode, command.words))
+        named = (Path(os.fsdecode(command.working), part) for part in parts if os.sep in part)
+        return any(
+            is_within(output, path) or is_within(path, output) or fnmatchcase(output, path)
+            for output in map(os.path.normpath, named)
+            if not os.path.exists(output)
+            for path in paths
+        )
 
     def _has_delivered(self, run: SentRun) -> bool:
         if run.phase is SentPhase.DELIVERING:

@@ -10,8 +10,6 @@ import os
 import sys
 from contextlib import suppress
 from functools import update_wrapper
-from importlib import import_module
-from importlib.util import find_spec
 
 TYPE_CHECKING = False  # importing typing would slow the start of each process
 if TYPE_CHECKING:
@@ -103,14 +101,16 @@ class _LoggedFunction:
 def _use_of(flags: int) -> bytes:
     if flags & (os.O_TRUNC | os.O_EXCL):
         return b"W"
-    return b"E" if flags & (os.O_APPEND | os.O_WRONLY) else b"R"
+    if flags & os.O_APPEND:
+        return b"A"
+    return b"E" if flags & os.O_WRONLY else b"R"
 
 
 def _depends_on_listing() -> bool:
     """Return False for a scanner's listing, and for one that only serves a logged pattern."""
     frame = sys._getframe().f_back  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     for _ in range(_CALLERS_MAX):
-        if frame is None or frame.f_globals.get("__name__") == "__main__":
+        if frame is None or frame.f_code.co_name == "<module>":  # its caller only imports it
             break
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package in _SCANNERS or package == "glob" or frame.f_code.co_name in _PATTERN_FUNCTIONS:
@@ -119,21 +119,9 @@ def _depends_on_listing() -> bool:
     return True
 
 
-def _start() -> None:
-    directory = os.path.dirname(__file__)
-    sys.path[:] = [entry for entry in sys.path if entry != directory]
-    own = sys.modules.pop(__name__)
-    try:
-        if find_spec(__name__) is not None:  # the module that this one hides
-            import_module(__name__)
-    finally:
-        sys.modules.setdefault(__name__, own)
-        if "_GREEDW_USE_LOG" in os.environ and hasattr(sys, "addaudithook"):
-            log = _PathLog(os.environ["_GREEDW_USE_LOG"], os.environ["_GREEDW_USE_ROOT"])
-            sys.addaudithook(log.on_event)
-            for name in ("access", "lstat", "stat"):
-                setattr(os, name, _LoggedFunction(getattr(os, name), log))
-
-
-if __name__ == "sitecustomize":
-    _start()
+def install() -> None:
+    """Begin to log, given the variables of ``input_watch``."""
+    log = _PathLog(os.environ["_GREEDW_USE_LOG"], os.environ["_GREEDW_USE_ROOT"])
+    sys.addaudithook(log.on_event)
+    for name in ("access", "lstat", "stat"):
+        setattr(os, name, _LoggedFunction(getattr(os, name), log))
