@@ -1,1 +1,1 @@
-"""The directory that a whole run has on its ``PYTHONPATH``. It must have no other modules."""
+"""The directory that a whole run has on its ``PYTHONPATH``. A module here can hide the user's."""
