@@ -99,7 +99,9 @@ UNREGISTERED = {
         ("tensor_undo.py", "setattr"), ("tensors.py", "setattr"), ("trainer_values.py", "setattr"),
         ("script_variables.py", "setattr"), ("compiled.py", "setattr"),
     },
-    "a hook that runs without greedw": {("sitecustomize.py", "setattr")},
+    "a hook that runs without greedw": {
+        ("greedw_use_log.py", "setattr"), ("sitecustomize.py", "setattr"),
+    },
     "short-lived objects, which the registry would keep alive": {
         ("import_hooks.py", "loader.exec_module"), ("spawning.py", "process.join"),
         ("loader_hooks.py", "fetcher.fetch"), ("loader_hooks.py", "iterator._next_data"),
