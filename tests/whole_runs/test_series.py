@@ -5,8 +5,8 @@ The oracle is a copy of the project, in which each command and each edit happens
 
 import random
 import re
-import shlex
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -42,7 +42,7 @@ class Series:
     def __init__(self, office, files):
         self.office, self.runs, self.codes = office, [], {}
         for name, text in {"steps.py": STEPS, **files}.items():
-            Path(name).parent.mkdir(exist_ok=True)
+            Path(name).parent.mkdir(parents=True, exist_ok=True)
             Path(name).write_text(text)
         self.local = shutil.copytree(Path.cwd(), Path.cwd().with_name("local"))
 
@@ -67,7 +67,8 @@ class Series:
     def repeat(self, error):
         """Type the command that an error recommends, and wait for its run."""
         line = re.search("To repeat it with the new files: (.*)", error)[1]
-        _, directory, _, _, *words = shlex.split(line.replace("$'", "'").replace("\\012", "\n"))
+        shell = ["bash", "-c", f'greedw() {{ printf "%s\\0" "$PWD" "$@"; }}; {line}']
+        directory, *words, _ = subprocess.check_output(shell, cwd="/", text=True).split("\0")
         assert directory == str(Path.cwd())
         done = self.office.greedw(*words)
         assert done.code == 0, done.err
@@ -280,7 +281,10 @@ def test_sweep_stays_parallel_with_shared_data_a_download_and_one_table(office):
             "import importlib.metadata; list(importlib.metadata.distributions())\n"
             "os.path.exists('cache/set') or write('cache/set', 'download')\n"
             f"write('runs/{number}/model', read('data') + read('cache/set'))\n"
-            f"read('runs/{number}/model'); row('run {number}')"
+            f"read('runs/{number}/model'); row('run {number}')\n"
+            "os.makedirs('logs', exist_ok=True)\n"
+            "os.path.lexists('logs/latest') and os.remove('logs/latest')\n"
+            f"os.symlink('../runs/{number}', 'logs/latest')"
         )
         series.run(code, on="any", gate="later" if number else "first")
     office.reach("first")

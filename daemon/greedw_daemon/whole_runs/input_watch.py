@@ -13,6 +13,7 @@ All functions and methods block, and raise OSError.
 
 import os
 import re
+import stat
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
@@ -40,7 +41,7 @@ def create_use_log(files: HostedFiles, root: str) -> dict[str, str]:
 def mark_unread(path: bytes) -> Version:
     """Set an access time that the next read changes, and return the file's new version."""
     status = os.lstat(path)
-    if status.st_atime_ns == _UNREAD_NS or os.path.islink(path):
+    if status.st_atime_ns == _UNREAD_NS or stat.S_ISLNK(status.st_mode):
         return version_of(status)
     os.utime(path, ns=(_UNREAD_NS, status.st_mtime_ns))
     return version_of(os.lstat(path))

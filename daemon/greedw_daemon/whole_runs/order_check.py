@@ -10,7 +10,8 @@ Rules:
    That also keeps the rows of a table in order. A failed run waits only if its last output names
    a path that it has not found.
 3. A path that the run has looked for and then created is no input if it is a directory or a table,
-   or if the earlier run has created the same content, such as a downloaded data set.
+   or if the earlier run has created the same content, such as a downloaded data set. A log or a
+   logger's link that the run writes is none either.
 4. A run is delivered after the runs whose results it has inherited.
 
 All functions and methods block, and raise OSError and GreedwError.
@@ -27,7 +28,7 @@ from greedw_daemon.cluster.state_files import read_file
 from greedw_daemon.whole_runs.directories import SentFiles, read_submission, size_of
 from greedw_daemon.whole_runs.expected_files import ExpectedFiles
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
-from greedw_daemon.whole_runs.result_kinds import SOURCE_NAME, is_text_table
+from greedw_daemon.whole_runs.result_kinds import SOURCE_NAME, is_log, is_text_table
 from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_daemon.whole_runs.run_view import restart_command
 from greedw_p2p.program_errors import format_names
@@ -150,10 +151,9 @@ class OrderCheck:
     def _starting_files(self, results: PathList) -> ExpectedFiles:
         seen = ExpectedFiles(self._snapshot, self._command)
         for run, number in results.history.inherited:
-            if run in self._run.earlier:
-                with suppress(FileNotFoundError):  # its results then count as the user's changes
-                    files = SentFiles(self._files.state_dir, run, number)
-                    seen.apply(run, PathList.decode(files.results.read_bytes()))
+            files = SentFiles(self._files.state_dir, run, number)
+            if run in self._run.earlier and files.receipt.exists():
+                seen.apply(run, PathList.decode(files.results.read_bytes()))
         return seen
 
     def _expected_files(self, earlier: Sequence[SentRun]) -> ExpectedFiles:
@@ -187,6 +187,8 @@ class OrderCheck:
         used = {*read, *inputs.examined, *listed}
         for path in _differences(seen, expected):
             old, new = seen.state(path), expected.state(path)
+            if path in self._own and is_log(new.name):
+                continue
             if PathKind.LINK in {old.kind, new.kind}:
                 is_outdated = path in used or any(one.startswith(path + b"/") for one in used)
             else:
