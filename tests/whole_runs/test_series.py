@@ -262,12 +262,15 @@ def test_shell_elsewhere_fails_if_it_has_tested_for_an_earlier_result(office):
 def test_run_that_has_inherited_an_outdated_result_fails_too(office):
     series = Series(office, {"model": "old"})
     series.run("write('model', 'new')", gate="go")
-    score = series.run("write('score', read('model'))", on="laptop")
+    score = series.run(
+        "write('score', read('model')); write(f'out/{read(\"model\")}', '')", on="laptop"
+    )
     plot = series.run("write('plot', read('score'))", on="laptop")
+    index = series.run("write('index', names('out'))", on="laptop")
     other = series.run("write('other', 'unrelated')", on="laptop")
     office.wait_for(other, "the results of")
     failed = series.finish("go")
-    assert list(failed) == [score, plot]
+    assert list(failed) == [score, plot, index]
     assert f"it depends on score of the earlier run {score}" in failed[plot]
     for error in failed.values():
         series.repeat(error)

@@ -24,6 +24,7 @@ class ExpectedFiles:
         writers: the last run that has changed each path, or tried to.
         unknown: the files whose content follows from no list, such as a table with the rows of
             runs on two devices.
+        invalid: the results of outdated runs, whose repetitions may create other paths.
     """
 
     def __init__(self, snapshot: PathList, command: WholeCommand) -> None:
@@ -32,6 +33,7 @@ class ExpectedFiles:
         self.changes: Final[dict[bytes, PathState]] = {}
         self.writers: Final[dict[bytes, str]] = {}
         self.unknown: Final = set[bytes]()
+        self.invalid: Final = set[bytes]()
         self._snapshot = snapshot
         self._submitted = snapshot.by_path()
 
@@ -44,12 +46,15 @@ class ExpectedFiles:
         return with_changes(self._snapshot, self.changes.values())
 
     def apply(self, run: str, results: PathList, *, is_valid: bool = True) -> None:
-        """Add the next run. The contents of one that has read outdated files are not valid."""
+        """Add the next run. The results of one that has read outdated files are not valid."""
         removed: list[PathState] = []
         for new, starts in _changes(results):
             path, current = new.path, self.state(new.path)
             if not (path + b"/").startswith(self._prefixes):
                 continue
+            if not is_valid:
+                self.invalid.add(path)
+                self.writers[path] = run
             if not (any(map(current.has_content_of, starts)) and self._has_parents(path)):
                 is_rivaled = path in self.changes and not current.has_content_of(new)
                 if is_rivaled or _may_have_rows(new, starts):
@@ -57,8 +62,6 @@ class ExpectedFiles:
                     self.writers[path] = run
                 continue
             self.writers[path] = run
-            if not is_valid and new.kind is not PathKind.DIRECTORY:
-                self.unknown.add(path)
             if current.kind is PathKind.DIRECTORY and new.kind is not PathKind.DIRECTORY:
                 removed.append(new)
             else:

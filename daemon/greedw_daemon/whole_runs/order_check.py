@@ -193,9 +193,11 @@ class OrderCheck:
                 is_outdated = path in used or any(one.startswith(path + b"/") for one in used)
             else:
                 is_outdated = path in read and old.kind is PathKind.FILE
-            if old.kind is not new.kind and not self._has_created_too(old, new):
-                is_found = path in used or os.path.dirname(path) in listed
-                is_outdated |= is_found or _matches_any(path, inputs.patterns)
+            has_other_kind = old.kind is not new.kind and not self._has_created_too(old, new)
+            is_listed = os.path.dirname(path) in listed or _matches_any(path, inputs.patterns)
+            is_outdated |= has_other_kind and (is_listed or path in used)
+            # The repetition of an outdated run may choose another name, such as version_1.
+            is_outdated |= is_listed and path in expected.invalid
             if is_outdated:
                 yield path
 
@@ -224,7 +226,7 @@ class OrderCheck:
 def _differences(seen: ExpectedFiles, expected: ExpectedFiles) -> set[bytes]:
     changed = {*seen.changes, *expected.changes}
     other = {path for path in changed if not seen.state(path).has_content_of(expected.state(path))}
-    return other | expected.unknown
+    return other | expected.unknown | expected.invalid
 
 
 def _matches_any(path: bytes, patterns: Collection[bytes]) -> bool:
