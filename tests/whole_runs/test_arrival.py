@@ -78,7 +78,8 @@ def test_results_reach_another_disk_with_backups_after_a_crash_at_any_step(
 def test_named_path_behind_a_link_is_created_and_may_have_links(project, disk, tmp_path):
     (tmp_path / "short").symlink_to(disk)
     out = tmp_path / "short/new/run"
-    results = {out.parent: DIRECTORY, out / "model": "new", out / "last": out / "model"}
+    results = {out / "model": "new", out / "last": out / "model"}
+    results |= dict.fromkeys((out, out.parent), DIRECTORY)
     run = Run(project, "run", results, named=[out])
     run.deliver()
     assert contents(disk / "new/run") == {"model": "new", "last": "new"}

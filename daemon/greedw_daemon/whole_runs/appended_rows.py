@@ -17,7 +17,7 @@ from greedw_daemon.whole_runs.result_kinds import is_model_part, starts_with
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import Record
 
-_TEXT_TABLE: Final = re.compile(r"[^.]*|.*\.(csv|tsv|jsonl|ndjson|txt|md|dat|log|out|err)", re.I)
+_TEXT_TABLE: Final = re.compile(r".*\.(csv|tsv|jsonl|ndjson|txt|md|dat|log|out|err)", re.I)
 _WITH_COLUMNS: Final = ".csv", ".tsv"
 _WITHOUT_HEADER: Final = ".jsonl", ".ndjson", ".json", ".log", ".out", ".err"
 _SEPARATOR: Final = re.compile(rb"\s*[,;|\t]\s*| +")

@@ -62,6 +62,7 @@ _JOURNAL: Final = ".appending-"
 _DISK_ERRORS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS})
 """The errors that end a delivery, which is then repeated. Any other one concerns a single path."""
 
+_STAGED_KINDS: Final = frozenset({PathKind.FILE, PathKind.LINK})
 _CHANGED: Final = "it has changed during the delivery"
 _UNPORTABLE: Final = re.compile(r"[^A-Za-z0-9._=-]")
 _NAME_CHARS_MAX: Final = 100
@@ -154,8 +155,8 @@ class StagingArea:
     def fill(self, plan: DeliveryPlan, fetched: FetchedResults, kept: Sequence[Path]) -> None:
         """Do the work of ``create`` in a draft."""
         skipped = {*plan.equal, *plan.links}
-        kinds = {PathKind.FILE, PathKind.LINK}
-        states = [s for s in fetched.results.states if s.kind in kinds and s.path not in skipped]
+        results = fetched.results.states
+        states = [one for one in results if one.kind in _STAGED_KINDS and one.path not in skipped]
         paths: list[str] = []
         for state in states:
             self._activity.count("copying them to the project's disk", len(paths), len(states))
@@ -307,7 +308,7 @@ class StagingArea:
         """Move staged results to the file systems of their paths."""
         copied: list[tuple[str, str]] = []
         for state in (change.new for change in changes if self._is_far(change.new)):
-            if os.path.lexists(source := self.staged(state)):
+            if state.kind in _STAGED_KINDS and os.path.lexists(source := self.staged(state)):
                 with self._noting_failure(state):
                     self._copy(source, self._new_place(state))
                     copied.append((source, self._new_place(state)))
@@ -320,14 +321,17 @@ class StagingArea:
 
     def _copy(self, source: str, target: str) -> None:
         self._make_directory(os.path.dirname(target))
-        Path(target).unlink(missing_ok=True)  # a crash may have left a part
+        draft = f"{os.path.dirname(target)}/.greedw-{entry_key(os.fsencode(target)).hex()}.part"
+        Path(draft).unlink(missing_ok=True)
         if os.path.islink(source):
-            os.symlink(os.readlink(source), target)
+            os.symlink(os.readlink(source), draft)
         else:
-            _link_or_copy(source, target, self._activity)
+            _link_or_copy(source, draft, self._activity)
             with suppress(OSError):  # FAT has no permissions
-                shutil.copystat(source, target)
-        self.give_to_owner(target)
+                shutil.copystat(source, draft)
+        self.give_to_owner(draft)
+        Path(target).unlink(missing_ok=True)  # a rename keeps both names of one file
+        os.rename(draft, target)
 
     def _remove_sources(self, moves: Sequence[tuple[str, str]]) -> None:
         self._sync([target for _, target in moves])
@@ -384,7 +388,7 @@ class StagingArea:
         _finish_directories(group)
 
     def _is_waiting(self, change: PathChange) -> bool:
-        has_file = change.new.kind in {PathKind.FILE, PathKind.LINK}
+        has_file = change.new.kind in _STAGED_KINDS
         places = {self.staged(change.new), self._new_place(change.new)}
         return not has_file or any(map(os.path.lexists, places))
 
