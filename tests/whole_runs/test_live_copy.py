@@ -280,6 +280,24 @@ def test_save_of_unknown_files_needs_a_longer_pause(pair, clock):
     assert set(pair.sync().values()) == {"2"}
 
 
+def test_save_with_long_pauses_never_mixes_two_checkpoints(pair, clock):
+    names = "model.pt", "optimizer.pt", "scheduler.pt"
+    for version in "123":
+        for name in names:
+            pair.write({name: version})
+            clock.advance(20)
+            assert len(set(pair.sync().values())) == 1
+        assert pair.sync() == dict.fromkeys(names, version)
+
+
+def test_checkpoint_waits_neither_for_the_best_one_nor_for_an_earlier_epoch(pair, clock):
+    pair.write({"best.pt": "0"})
+    for version in "123":
+        pair.write({"last.pt": version, f"epoch_{version}.pt": version})
+        clock.advance(20)
+        assert pair.sync()["last.pt"] == version
+
+
 def test_file_that_keeps_changing_does_not_hold_back_its_neighbors(pair, clock):
     pair.write({"A/model.pt": "1", "A/config.json": "1"})
     for version in "123":

@@ -67,7 +67,8 @@ class LiveRules:
         self._project = os.fsdecode(command.project)
         self._working = os.fsdecode(command.working)
         self._prefix = command.project + b"/"
-        self._places = set(map(os.fsdecode, (*command.places.values(), *command.new_paths)))
+        named = *command.new_paths, *command.source_paths
+        self._places = set(map(os.fsdecode, (*command.places.values(), *named)))
 
     def is_copied(self, path: bytes) -> bool:
         """Return whether a file may be in the copy, which its user may copy into the project."""
@@ -98,13 +99,16 @@ class LiveRules:
         """Return whether a file that is no log may be part of a checkpoint."""
         return bool(_STATE.search(os.path.basename(path)) or self.checkpoint_of(path))
 
+    def group_of(self, path: bytes) -> bytes:
+        """Return the directory of a file's group."""
+        return self.checkpoint_of(path) or os.path.dirname(path)
+
     def groups(self, states: Iterable[PathState]) -> dict[bytes, list[PathState]]:
         """Return the files that are no logs, by the directory of their group."""
         groups: dict[bytes, list[PathState]] = {}
         for state in states:
             if not self.is_log(state.path):
-                directory = self.checkpoint_of(state.path) or os.path.dirname(state.path)
-                groups.setdefault(directory, []).append(state)
+                groups.setdefault(self.group_of(state.path), []).append(state)
         return groups
 
 

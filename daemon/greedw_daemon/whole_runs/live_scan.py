@@ -1,9 +1,10 @@
 """Lists the files that a running command has written. It changes none of them.
 
 A checkpoint is ready when no process has one of its files open for writing, and none has just
-changed. A checkpoint directory must also have all the names that its predecessor has, because a
-save can pause between two files for any time. Any other numbered directory may belong to a separate
-experiment, so it waits for those names only for a limited time.
+changed. A save can pause between two files for any time. A checkpoint directory must therefore also
+have all the names that its predecessor has, and a save in place must have rewritten the files of
+the previous one. Any other numbered directory may belong to a separate experiment, so it waits for
+those names only for a limited time.
 
 All functions and methods block.
 """
@@ -11,7 +12,7 @@ All functions and methods block.
 import os
 import stat
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -60,6 +61,28 @@ class _Version(NamedTuple):
     found_pass: int = 0
 
 
+class _SaveCycle:
+    """The files of a group's current and previous save. A file's next version begins a new save."""
+
+    def __init__(self) -> None:
+        self._previous = Counter[bytes]()
+        self._current = set[bytes]()
+
+    def add(self, name: bytes) -> None:
+        """Note a new version. The best model is saved only sometimes."""
+        if b"best" in os.path.basename(name).lower():
+            return
+        if name in self._current:
+            self._previous = Counter(map(series_of, self._current))
+            self._current.clear()
+        self._current.add(name)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the current save has all files of the previous one."""
+        return self._previous <= Counter(map(series_of, self._current))
+
+
 class LiveScan:
     """The passes over one attempt's directory."""
 
@@ -73,6 +96,7 @@ class LiveScan:
         self._closed = set[PathState]()
         self._pass = 0
         self._versions: dict[bytes, _Version] = {}
+        self._cycles = defaultdict[bytes, _SaveCycle](_SaveCycle)
         self._opened_ns: dict[bytes, int] = {}
         self._first_save_ns: dict[bytes, int] = {}
         self._expected: dict[bytes, frozenset[bytes]] = {}
@@ -108,6 +132,8 @@ class LiveScan:
                 ):
                     states[name] = PathState(name, PathKind.OTHER)
         self._expected = {one: names for one, names in self._expected.items() if one in groups}
+        for directory in self._cycles.keys() - groups.keys():
+            del self._cycles[directory]
         self._first_save_ns = {one: ns for one, ns in self._first_save_ns.items() if one in groups}
         return PathList.of([*states.values(), *self._links(written.keys() - found.keys(), found)])
 
@@ -124,9 +150,11 @@ class LiveScan:
         logs = {name for name, ns in self._opened_ns.items() if now_ns - ns >= _UNKNOWN_SAVE_NS}
         self.rules.open_logs = logs | (states.keys() & self.rules.open_logs)
         self._versions = {one.path: self._versions.get(one.path, _Version()) for one in members}
-        for state in self._closed:
+        for state in sorted(self._closed, key=lambda one: one.modified_ns):
             if (known := self._versions[state.path]).state != state:
                 self._versions[state.path] = _Version(state, known.found_pass, self._pass)
+                if self.rules.is_state(state.path):
+                    self._cycles[self.rules.group_of(state.path)].add(state.path)
 
     def _links(self, names: Collection[bytes], files: Collection[bytes]) -> Iterator[PathState]:
         for name in names:
@@ -200,7 +228,7 @@ class LiveScan:
         if longest_ns:
             self._first_save_ns.setdefault(directory, now_ns - longest_ns)
         age_ns = now_ns - self._first_save_ns.get(directory, now_ns)
-        if self._lacks_names(directory, parts, age_ns):
+        if self._lacks_names(directory, parts, age_ns) or not self._cycles[directory].is_complete:
             return 0
         is_known = bool(self.rules.checkpoint_of(parts[0]) and self._expected[directory])
         if not is_known and age_ns < _UNKNOWN_SAVE_NS:  # the first file may not stay alone
