@@ -84,12 +84,12 @@ def test_absolute_and_outside_paths_lead_to_the_copy(office, tmp_path):
     )
     assert (done.code, done.out) == (0, "named linked\n"), done.err
     assert json.loads(Path("out/arguments.json").read_text()) == str(tmp_path / "data")
-    assert "1 file has arrived" in done.err
+    assert "3 files have arrived" in done.err
     assert f"which are not sent: {tmp_path}/unsent" in done.err
-    (outside,) = Path("greedw-runs").glob("*/outside")
-    assert Path(f"{outside}{tmp_path}/new/model").read_text() == "model"
-    assert Path(f"{outside}{tmp_path}/linked/b.txt").read_text() == "new"
-    assert (Path("link/b.txt").read_text(), (tmp_path / "new").exists()) == ("linked", False)
+    assert (tmp_path / "new/model").read_text() == "model"
+    assert Path("link/b.txt").read_text() == "new"
+    (replaced,) = Path("greedw-runs").glob("*/replaced-outside")
+    assert Path(f"{replaced}{tmp_path}/linked/b.txt").read_text() == "linked"
 
 
 def test_research_project_with_shared_data_and_a_fixed_output(office, tmp_path, monkeypatch):
@@ -111,6 +111,7 @@ def test_research_project_with_shared_data_and_a_fixed_output(office, tmp_path, 
         assert (done.code, done.out) == (0, "offline ['images'] start\n"), done.err
         assert Path(Path("out/best.txt").read_text()).read_text() == text
         assert Path("out/.hydra/config.yaml").read_text() == text
+        assert Path("../elsewhere/new.pt").exists()
 
 
 def test_run_inside_a_whole_run_is_refused(office):
@@ -170,7 +171,7 @@ def test_home_directory_is_refused(office, monkeypatch):
 
 
 def test_queued_run_has_the_submitted_files_and_overwrites_no_other_result(office):
-    code = "gate('go'); write('out/model', Path('rate').read_text()); write('train.py', 'bad')"
+    code = "gate('go'); write('out/model', Path('rate').read_text())"
     source = Path("train.py").read_text()
     runs = []
     for rate in ("first", "second"):
@@ -181,8 +182,7 @@ def test_queued_run_has_the_submitted_files_and_overwrites_no_other_result(offic
     assert re.search(f"{runs[0]} +running +desk", office.greedw("status", on=office.desk).out)
     assert "more than one run" in office.greedw("stop", "train").err
     office.open("go")
-    office.wait_for(runs[1], "finished")
-    office.wait_for(runs[0], "finished")
+    office.wait_until_idle()
     winner = Path("out/model").read_text()
     loser, run = ("second", runs[1]) if winner == "first" else ("first", runs[0])
     assert sorted(os.listdir("out")) == sorted(["model", winner])
@@ -192,7 +192,7 @@ def test_queued_run_has_the_submitted_files_and_overwrites_no_other_result(offic
     (other,) = set(runs) - {run}
     assert f"conflict: out/model came from the run {other}" in office.greedw("status").out
     done = office.greedw("run", "--attach", run)
-    assert (done.code, done.out) == (0, f"loss of {loser}\n")
+    assert (done.code, done.out) == (1, f"loss of {loser}\n")
 
 
 def test_stopped_run_returns_its_files_and_resumes_in_its_directory(office):

@@ -21,6 +21,7 @@ from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.store.project_copies import CopiedFile, scan, version_of
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at
 from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.path_lists import (
     PathKind,
     PathList,
@@ -61,6 +62,7 @@ class ResultCollector:
         self._has_own_copy = not self._run.read_key()
         self._root = bytes(self._run.files) if self._has_own_copy else self._copy.root
         self._paths = PathTranslator(os.fsdecode(self._root), command)
+        self._home = HomeDirectory(os.fsdecode(self._root), command)
         self._submitted = project.by_path()
         self._copies: list[bytes] = []
         """The files with their submitted content that no later run can reuse."""
@@ -75,6 +77,7 @@ class ResultCollector:
         baseline = unpack(self._files.baseline.read_bytes(), Baseline)
         if not self._has_own_copy:  # the start may have been interrupted
             move_tree(bytes(self._run.files), self._root)
+        self._home.remove_own_entries(self._submitted, self._files.baseline.stat().st_mtime_ns)
         found = self._scan(baseline)
         changed = {n for n, one in found.items() if baseline.versions.get(n) != version_of(one)}
         if change_times_at(os.fsdecode(self._root)) is ChangeTimes.UNRELIABLE:

@@ -18,8 +18,10 @@ import psutil
 from greedw_daemon.runs import emergency_space
 from greedw_daemon.runs.termination import Termination, command_processes
 from greedw_daemon.system.parent_death import die_with_parent
+from greedw_daemon.system.standard_input import substitute_input
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.directories import RUN_MARK, HostedFiles
+from greedw_daemon.whole_runs.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.translation import OutputTranslator
 from greedw_daemon.worker.hosting.masking import CredentialMask
@@ -27,7 +29,7 @@ from greedw_p2p.programs.marked_lines import marked
 
 _IDLE_S: Final = 10.0
 _IDLE_CPU_S: Final = 0.3
-"""Background processes continue the run while they compute. Idle ones, such as a server, end."""
+"""Background processes continue the run while they compute. Idle ones end, and the run fails."""
 
 _WARNING_S: Final = 10.0
 _POLL_S: Final = 0.1
@@ -76,19 +78,22 @@ class _RecordedStream:
 
 
 class HostedCommand:
-    """One start of a command. ``warnings`` are for the run's closing lines."""
+    """One start of a command. ``warnings`` are for the closing lines; ``error`` fails the run."""
 
     def __init__(
         self, files: HostedFiles, command: WholeCommand, credentials: Mapping[str, bytes], root: str
     ) -> None:
         """The output loses the ``root`` of the project's copy, and so has the user's paths."""
         self.warnings: list[str] = []
+        self.error = ""
         self._files = files
         self._streams = [
             _RecordedStream(path, command.window if is_terminal else None, credentials, root)
             for path, is_terminal in zip(files.outputs, command.terminals, strict=False)
         ]
         self._umask = command.umask
+        self._had_input = command.has_input
+        self._home = HomeDirectory(root, command)
         self._is_shared = command.training is not None
         self._delegate: int | None = None
         """The process of a shared training that passes the signals to its script."""
@@ -114,16 +119,18 @@ class HostedCommand:
         The output of a long command gets the first result of ``find_warning`` that is not empty.
         Any output gets each result of ``poll_line``, which must be cheap.
         """
-        process = subprocess.Popen(  # noqa: S603 - the owner permits the programs of this member
-            arguments,
-            cwd=directory,
-            env={**variables, RUN_MARK: str(self._files.run)},
-            stdin=subprocess.DEVNULL,
-            stdout=self._streams[0].sink,
-            stderr=self._streams[-1].sink,
-            umask=self._umask,
-            preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - there is no thread
-        )
+        self._home.link_own_entries()
+        with substitute_input(had_input=self._had_input) as source:
+            process = subprocess.Popen(  # noqa: S603 - the owner permits this member's programs
+                arguments,
+                cwd=directory,
+                env={**self._home.variables(variables), RUN_MARK: str(self._files.run)},
+                stdin=source,
+                stdout=self._streams[0].sink,
+                stderr=self._streams[-1].sink,
+                umask=self._umask,
+                preexec_fn=partial(die_with_parent, os.getpid()),  # noqa: PLW1509 - no thread
+            )
         self._delegate = process.pid if self._is_shared else None
         check_s = time.monotonic() + _WARNING_S
         while process.poll() is None:
@@ -146,7 +153,7 @@ class HostedCommand:
             if _have_computed(processes, cpu_s):
                 active_s = time.monotonic()
             if time.monotonic() > active_s + _IDLE_S and not self.is_terminated:
-                self.warnings.append("its idle background processes were ended")
+                self.error = _idle_error(processes)
                 self.terminate()
             self._files.activity.progress("the background processes of its command")
             scan_s = time.monotonic() + 3 * _POLL_S
@@ -196,6 +203,17 @@ def signal_processes(files: HostedFiles, number: signal.Signals) -> None:
     for process in processes_of(files):
         with suppress(psutil.Error):
             process.send_signal(number)
+
+
+def _idle_error(processes: Sequence[psutil.Process]) -> str:
+    names = set[str]()
+    for process in processes:
+        with suppress(psutil.Error):
+            names.add(process.name())
+    return (
+        f"its idle background processes were ended ({', '.join(sorted(names))}), and may not have "
+        "done their work. End the command with `wait`, or with `kill $!` for a server"
+    )
 
 
 def _have_computed(processes: Sequence[psutil.Process], cpu_s: dict[psutil.Process, float]) -> bool:

@@ -27,6 +27,7 @@ from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.gpus import GPUS_VARIABLE, installed_gpus, isolate_gpu, visible_gpus
+from greedw_daemon.system.standard_input import has_input, substitute_input
 from greedw_daemon.system.user_session import outliving_logout
 from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_p2p.errors import DaemonError
@@ -61,7 +62,12 @@ def start_script(
         command = [interpreter, "-P", "-m", _MODULE, str(directory.path)]
         directory.record(run_events.ScriptLaunched(job, os.fsencode(interpreter)))
         directory.set_stopped(is_stopped=False)
-        with directory.outputs[0].open("ab") as stdout, directory.outputs[1].open("ab") as stderr:
+        with (
+            directory.outputs[0].open("ab") as stdout,
+            directory.outputs[1].open("ab") as stderr,
+            # A command that attaches later can stand in for a terminal, but not for a file.
+            substitute_input(had_input=has_input() and not os.isatty(0)) as no_input,
+        ):
             messages = stdout if os.path.sameopenfile(1, 2) else stderr
             accept_marks(messages.fileno())
             if messages.tell():  # the earlier process may have died during a wait
@@ -71,7 +77,7 @@ def start_script(
                 outliving_logout(command),
                 cwd=record.directory,
                 env=with_gpus(_environment(record), directory.state_dir, record),
-                stdin=subprocess.DEVNULL if is_detached else None,
+                stdin=no_input if is_detached else None,
                 stdout=stdout,
                 stderr=messages,
                 pass_fds=(lock,),

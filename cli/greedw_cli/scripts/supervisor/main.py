@@ -48,6 +48,7 @@ from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.cgroup_limits import processors
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
+from greedw_daemon.system.standard_input import is_input_withheld
 from greedw_p2p.adapters.libraries.library_imports import MODULES_MAX
 from greedw_p2p.adapters.libraries.pytorch_variables import PYTORCH_SWITCHES
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
@@ -80,7 +81,7 @@ class _Supervisor:
             resume_step=record.resume_step,
             resume_path=os.fsdecode(record.resume_path),
             is_restart=bool(record.job),
-            stdin="" if record.shared else stdin_identity(),
+            stdin="" if record.shared or is_input_withheld() else stdin_identity(),
             stderr=str(directory.outputs[0 if os.path.sameopenfile(1, 2) else 1]),
             variables={name: checksum_of(value) for name, value in os.environ.items()},
             submitted=list(changed),
