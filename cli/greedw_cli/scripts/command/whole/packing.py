@@ -27,6 +27,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import ProvideCredentials
 from greedw_daemon.control.whole_run_calls import ListedHost
 from greedw_daemon.system.gpus import GPUS_VARIABLE
+from greedw_daemon.system.standard_input import has_input
 from greedw_daemon.whole_runs.command_text import masked_line
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
@@ -55,6 +56,11 @@ from greedw_p2p.whole_runs.records import StoredBytes
 
 _SMALL_PROJECT_BYTES: Final = 10**7
 _OUTSIDE_LITERAL: Final = re.compile(rb"""(?:["']|: )((?:\.\.|~)?/[\w./@+-]+)""")
+_HOME_CALL: Final = re.compile(
+    rb"""(?:home\(\)|["'](?:~|HOME)["'][\])])\s*[/,]\s*f?["']|(?:home\(\)}|\$\{?HOME}?)/"""
+)
+"""Other spellings of ``~/``, as in ``Path.home() / "results"``."""
+
 _LIBRARY_PREFIXES: Final = (
     "COMET_", "CUDA_LAUNCH_BLOCKING", "HF_TOKEN", "HYDRA_", "JAX_", "MLFLOW_", "MUJOCO_GL", "TF_",
     "WANDB_", "XLA_",
@@ -230,8 +236,8 @@ class PackedRun:
             for path in (os.path.join(self._project, name) for name in REPOSITORIES):
                 if os.path.lexists(path):
                     states.setdefault(path, PathState(os.fsencode(path), PathKind.DIRECTORY))
-        relative = (one for one in self._literals() if one.startswith(os.pardir))
-        for parent in map(_existing_directory, (*self._new_paths, *self._unsent(relative))):
+        outputs = *self._new_paths, *self._source_paths(), self._home() or os.sep
+        for parent in map(_existing_directory, outputs):
             if parent != os.sep and not is_below(parent, links):
                 states.setdefault(parent, PathState(os.fsencode(parent), PathKind.DIRECTORY))
 
@@ -267,14 +273,31 @@ class PackedRun:
             typed=tuple(map(os.fsencode, self._options.typed)),
             options=self._options.flags,
             training=self._options.training,
+            source_paths=tuple(map(os.fsencode, self._source_paths())),
+            home=os.fsencode(self._home()),
+            has_input=has_input(),
         )
 
     def _literals(self) -> list[str]:
         """Return the paths in the source and the configuration that may leave the project."""
         texts = *self._sources.values(), *self._configurations
+        joined = (_HOME_CALL.sub(b'"~/', text) for text in texts)
         return sorted(
-            {os.fsdecode(one) for text in texts for one in _OUTSIDE_LITERAL.findall(text)}
+            {os.fsdecode(one) for text in joined for one in _OUTSIDE_LITERAL.findall(text)}
         )
+
+    def _home(self) -> str:
+        """Return the home directory that the command gets in its copy; empty for the host's."""
+        is_given = any(one.partition("=")[0] == "HOME" for one in self._options.variables)
+        # The members of a shared training resolve paths with their own home directories.
+        return "" if is_given or self._options.training else os.path.realpath(Path.home())
+
+    def _source_paths(self) -> list[str]:
+        """Return the unsent paths of the source that lead to the copy, and so may get results."""
+        literals = [one for one in self._literals() if one.startswith(os.pardir)]
+        if home := self._home():
+            literals += (home + one[1:] for one in self._literals() if re.match(r"~/[^.]", one))
+        return [path for path in self._unsent(literals) if self._may_be_output(path)]
 
     def _unsent(self, words: Iterable[str]) -> list[str]:
         own = (path for path in named_paths(words) if not is_machine_path(path))
