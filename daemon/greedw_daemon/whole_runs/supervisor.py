@@ -123,6 +123,8 @@ class _AttemptSupervisor:
         code = 128 - status if status < 0 else status
         if status == -signal.SIGKILL:
             return AttemptOutcome(Ending.LOST, "it was killed, possibly for lack of memory", code)
+        if process.error and not code:
+            return AttemptOutcome(Ending.EXITED, as_reason(process.error))
         return AttemptOutcome(Ending.EXITED, as_reason("; ".join(process.warnings)), code)
 
     def recover(self) -> AttemptOutcome:
