@@ -184,6 +184,13 @@ def test_omitted_file_is_replaced_only_if_a_run_has_created_it(project):
     assert "add --with out/mine" in run.missing.hint
 
 
+def test_hidden_cache_of_a_local_run_is_replaced(project):
+    write(project / ".cache/features", "local")
+    run = Run(project, "run", {".cache/features": "new"}, omitted=[".cache"])
+    run.deliver()
+    assert ((project / ".cache/features").read_text(), run.missing.error) == ("new", "")
+
+
 @pytest.mark.parametrize(
     ("name", "fails"),
     [("train.log", False), ("out/log.txt", False), ("study.db", True), ("metrics.json", True)],

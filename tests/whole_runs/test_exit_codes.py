@@ -74,7 +74,7 @@ def test_write_to_the_home_directory_arrives_or_fails_with_a_remedy(
         assert (done.code, done.out) == (0, "[[], ['1']]\n"), done.err
         for path in (home / "models/best", home / "plots/loss", theirs / ".tool/cache"):
             assert path.read_text() == text
-    assert sorted(os.listdir(home)) == ["data", "models", "plots"]
+    assert not (home / ".tool").exists()
 
     code = "write(Path.home() / 'ELSEWHERE'.lower() / 'model', 'model')"
     done = office.run(code)

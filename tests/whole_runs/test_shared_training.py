@@ -331,7 +331,7 @@ def test_ranks_share_paths_outside_the_project_and_start_again_at_a_resume(offic
     run = re.search(r"Run (ranks-\w+)", done.err)[1]
     done = office.greedw("resume", run)
     assert (done.code, "2 ranks on desk and shed" in done.err) == (0, True), done.err
-    results = Path("greedw-runs").glob("*/outside/**/rank-?")
+    results = (tmp_path / "out").glob("rank-?")
     assert {(path.name, path.read_text()) for path in results} == {
         ("rank-0", "15.0"),
         ("rank-1", "15.0"),

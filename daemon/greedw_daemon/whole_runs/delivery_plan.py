@@ -5,7 +5,7 @@ Rules:
 1. A path *conflicts* if the local content is neither the submitted nor the new one, nor one that
    an earlier attempt in the same directory has returned. Absence counts as a content. A file that
    a local process has open for writing conflicts too. A logger's link never does, and neither does
-   an omitted file that a run had created before the submission.
+   an omitted file from before the submission, if a run has created it or it is in a hidden cache.
 2. The rows that a run has only appended to a text table arrive by themselves, and are appended to
    any local content.
 3. A run's other results belong together, because the model of one run beside the vocabulary of
@@ -23,6 +23,7 @@ Rules:
 
 import errno
 import os
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -53,6 +54,7 @@ from greedw_p2p.record import Record
 from greedw_p2p.shipping.file_layout import is_below, is_within
 from greedw_p2p.shipping.manifest import FileContent, hash_file
 
+_HIDDEN_CACHE: Final = re.compile(r"/\.[^/]*cache[^/]*/")
 _COMMON: Final = ""
 """The group of the results outside the run's own directories."""
 
@@ -322,8 +324,9 @@ class DeliveryPlanner:
 
     def _is_outdated(self, old: PathState) -> bool:
         """Return whether a file is an earlier run's result that the submission has omitted."""
+        is_cache = _HIDDEN_CACHE.search(old.name, len(os.path.dirname(self._top_of(old.name))))
         with suppress(OSError):
-            if old.name not in self._submitted and self._created.has(old.name):
+            if old.name not in self._submitted and (is_cache or self._created.has(old.name)):
                 return int(os.lstat(old.path).st_ctime) <= self._submitted_s
         return False
 

@@ -19,6 +19,7 @@ from greedw_daemon.whole_runs.staging import StagingArea
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.shipping.project_files import is_general_directory
 from greedw_p2p.sizes import format_size
 from greedw_p2p.whole_runs.records import as_reason
 
@@ -132,9 +133,7 @@ class Receipt:
                 "next run. Otherwise, let the script write into a new directory."
             )
         if foreign := sorted(needed.intersection(plan.foreign)):
-            directory = os.path.dirname(foreign[0])
-            created = shell_word(os.fsdecode(directory))
-            yield f"For later runs: mkdir -p {created}, and add {self._with(directory)}."
+            yield self._sending_remedy(os.path.dirname(foreign[0]))
         if needed.intersection(plan.links):
             yield "Let the script copy the file instead of linking it, or add --with TARGET."
         staged = [path for path in sorted(needed) if path in self._places]
@@ -143,6 +142,12 @@ class Receipt:
             yield f"To take this run's files nevertheless: {_COPY} {source} {target}"
         elif staged:
             yield f"This run's files are listed in {area.reasons}"
+
+    def _sending_remedy(self, directory: bytes) -> str:
+        name = os.fsdecode(directory)
+        if is_general_directory(Path(name)) or is_within(self._area.project, name):
+            return "Let the script write into the project, or give it the full path as an argument."
+        return f"For later runs: mkdir -p {shell_word(name)}, and add {self._with(directory)}."
 
     def _with(self, path: bytes) -> str:
         return f"--with {shell_word(self._shown(os.fsdecode(path)))}"
