@@ -78,7 +78,8 @@ def test_results_reach_another_disk_with_backups_after_a_crash_at_any_step(
 def test_named_path_behind_a_link_is_created_and_may_have_links(project, disk, tmp_path):
     (tmp_path / "short").symlink_to(disk)
     out = tmp_path / "short/new/run"
-    results = {out.parent: DIRECTORY, out / "model": "new", out / "last": out / "model"}
+    results = {out / "model": "new", out / "last": out / "model"}
+    results |= dict.fromkeys((out, out.parent), DIRECTORY)
     run = Run(project, "run", results, named=[out])
     run.deliver()
     assert contents(disk / "new/run") == {"model": "new", "last": "new"}
@@ -181,6 +182,13 @@ def test_omitted_file_is_replaced_only_if_a_run_has_created_it(project):
     run.deliver()
     assert contents(project / "out") == {"mine": "mine", "model": "second"}
     assert "add --with out/mine" in run.missing.hint
+
+
+def test_hidden_cache_of_a_local_run_is_replaced(project):
+    write(project / ".cache/features", "local")
+    run = Run(project, "run", {".cache/features": "new"}, omitted=[".cache"])
+    run.deliver()
+    assert ((project / ".cache/features").read_text(), run.missing.error) == ("new", "")
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.store.project_copies import CopiedFile, scan, version_of
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at
 from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.inheritance import starting_files, with_history
 from greedw_daemon.whole_runs.input_watch import InputSearch
 from greedw_daemon.whole_runs.path_lists import (
@@ -59,6 +60,7 @@ class ResultCollector:
         self._has_own_copy = not self._run.read_key()
         self._root = bytes(self._run.files) if self._has_own_copy else self._copy.root
         self._paths = PathTranslator(os.fsdecode(self._root), command)
+        self._home = HomeDirectory(os.fsdecode(self._root), command)
         self._submitted = starting_files(files, project).by_path()
         self._inputs = InputSearch(files, command, self._root) if command.earlier else None
         self._copies: list[bytes] = []
@@ -73,6 +75,7 @@ class ResultCollector:
         baseline = unpack(self._files.baseline.read_bytes(), Baseline)
         if not self._has_own_copy:  # the start may have been interrupted
             move_tree(bytes(self._run.files), self._root)
+        self._home.remove_own_entries(self._submitted, self._files.baseline.stat().st_mtime_ns)
         found = self._scan(baseline)
         inputs = self._inputs.find(baseline.versions, found) if self._inputs else RunInputs()
         changed = {n for n, one in found.items() if baseline.versions.get(n) != version_of(one)}
