@@ -64,7 +64,11 @@ class _Access(NamedTuple):
 class CommandSource:
     """The command's words, and the submitted files that they lead to by name. This blocks."""
 
-    def __init__(self, words: Sequence[str], submitted: Iterable[PathState]) -> None:
+    def __init__(
+        self, words: Sequence[str], submitted: Iterable[PathState], appended: Collection[str] = ()
+    ) -> None:
+        """``appended`` has the files that the host has seen the command open only for appending."""
+        self._appended = appended
         self._words = words
         self._submitted = submitted
 
@@ -80,6 +84,10 @@ class CommandSource:
 
     def use_of(self, table: str) -> TableUse:
         """Return how the command opens a file."""
+        use = self._use_in_source(table)
+        return TableUse.KEEPS if use is TableUse.UNKNOWN and table in self._appended else use
+
+    def _use_in_source(self, table: str) -> TableUse:
         name = os.path.basename(table)
         modes = {one.mode for one in self._accesses if any(fnmatchcase(name, n) for n in one.names)}
         if not modes and self.mentions(name):
@@ -193,11 +201,12 @@ class _PythonSource:
     def _bind_arguments(self, scope: str, call: ast.Call) -> None:
         function = _name_of(call.func)
         keywords = {one.arg: one.value for one in call.keywords if one.arg}
+        is_file_method = function == "write" and isinstance(call.func, ast.Attribute)
         if function == "add_argument" and "default" in keywords:
             for flag in call.args:
                 name = _pattern_of(flag).lstrip("-").replace("-", "_")
                 self._values["", name].append((_OPTION, keywords["default"]))
-        elif function in self._parameters:
+        elif function in self._parameters and not is_file_method:
             positional = zip(self._parameters[function], call.args, strict=False)
             for name, value in (*positional, *keywords.items()):
                 self._values[function, name].append((scope, value))

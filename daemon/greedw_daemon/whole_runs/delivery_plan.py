@@ -175,7 +175,7 @@ class DeliveryPlanner:
         self._activity = fetched.files.activity
         self._local = LocalFiles(lambda _: self._activity.progress("comparing them with yours"))
         self._names = CommandNames(fetched.words, fetched.working)
-        self._source = CommandSource(fetched.words, fetched.submitted.states)
+        self._source = CommandSource(fetched.words, fetched.submitted.states, fetched.appended)
         self._protected = ProtectedPaths(fetched, self._source, created)
         sent = (self._submitted[one] for one in fetched.places if one in self._submitted)
         directories = (one.name for one in sent if one.kind is PathKind.DIRECTORY)

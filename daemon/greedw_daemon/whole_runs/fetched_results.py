@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState, WholeCommand
+from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
 
 _COMPARED_FILES_MAX: Final = 1000
@@ -26,6 +27,7 @@ class FetchedResults:
         attempts: the results of all attempts in one directory, the current one last.
         original: the project's path at the submission.
         listed_as: the host's name for each result that has another one here.
+        appended: as in ``RunInputs``.
     """
 
     files: SentFiles
@@ -37,6 +39,7 @@ class FetchedResults:
     submitted: PathList
     attempts: Sequence[PathList]
     listed_as: Mapping[bytes, bytes]
+    appended: Collection[str] = ()
 
     @classmethod
     def of(
@@ -54,9 +57,13 @@ class FetchedResults:
         working = os.fsdecode(_moved(command.working, moves))
         words = [os.fsdecode(_moved(word, moves)) for word in command.words]
         names = {_moved(one.path, moves): one.path for one in attempts[-1].states if moves}
+        inputs = RunInputs.decode(attempts[-1].history.inputs)
+        appended = {os.fsdecode(_moved(path, moves)) for path in inputs.appended}
         submitted, *attempts = (_moved_list(one, moves) for one in (submitted, *attempts))
         tops = set(places.values())
-        return cls(files, project, original, working, words, tops, submitted, attempts, names)
+        return cls(
+            files, project, original, working, words, tops, submitted, attempts, names, appended
+        )
 
     @property
     def results(self) -> PathList:
