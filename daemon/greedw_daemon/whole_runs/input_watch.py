@@ -72,6 +72,7 @@ class InputSearch:
         else:
             files = (name for name in uses[Use.EXAMINED] & after.keys() if before.get(name))
             uses[Use.READ] |= {name for name in files if before[name] == version_of(after[name])}
+        uses[Use.APPENDED] -= uses[Use.WRITTEN]
         kinds = Use.READ, Use.EXAMINED, Use.LISTED, Use.PATTERN, Use.APPENDED
         return RunInputs(*(self._in_places(uses[use]) for use in kinds))
 

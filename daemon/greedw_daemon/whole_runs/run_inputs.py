@@ -28,7 +28,7 @@ class RunInputs(Record, frozen=True):
         examined: the paths whose existence it has tested.
         listed: the directories that it has listed.
         patterns: the glob patterns that it has expanded.
-        appended: the files that it has opened for appending.
+        appended: the files that it has written only by appending.
     """
 
     read: tuple[bytes, ...] = ()
