@@ -23,7 +23,7 @@ from greedw_daemon.system.file_systems import ChangeTimes, change_times_at
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.inheritance import starting_files, with_history
-from greedw_daemon.whole_runs.input_watch import InputSearch
+from greedw_daemon.whole_runs.input_watch import UsedPathSearch
 from greedw_daemon.whole_runs.path_lists import (
     PathKind,
     PathList,
@@ -62,7 +62,7 @@ class ResultCollector:
         self._paths = PathTranslator(os.fsdecode(self._root), command)
         self._home = HomeDirectory(os.fsdecode(self._root), command)
         self._submitted = starting_files(files, project).by_path()
-        self._inputs = InputSearch(files, command, self._root) if command.earlier else None
+        self._inputs = UsedPathSearch(files, command, self._root) if command.earlier else None
         self._copies: list[bytes] = []
         """The files with their submitted content that no later run can reuse."""
 
