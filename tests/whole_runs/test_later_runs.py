@@ -102,13 +102,16 @@ def test_queued_run_keeps_an_own_result_that_the_running_one_overwrites(own_offi
     wait_for_release(office)
     office.detach("gate('go'); open('model', 'r+b').write(b'changed')")
     office.reach("go")
-    second = office.detach("import shutil; shutil.copy('model', 'seen')")
+    second = office.detach(
+        "import shutil; shutil.copy('model', 'seen')", "--without", "laptop", on="any"
+    )
     office.laptop.kill()
     office.open("go")
     office.wait_for(second, "laptop to fetch its results", on=office.desk)
     office.cluster.start("laptop")
-    office.wait_for(second, "finished")
-    assert Path("seen").read_bytes() == Path("../expected").read_bytes()
+    office.wait_for(second, "failed")  # at home, it would have read the changed model
+    seen = Path("greedw-runs", second, "files/seen")
+    assert seen.read_bytes() == Path("../expected").read_bytes()
 
 
 def test_result_of_a_failed_run_serves_both_the_next_run_and_a_resume(office):

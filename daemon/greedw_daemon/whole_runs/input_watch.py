@@ -23,10 +23,10 @@ from greedw_daemon.store.project_copies import Version, version_of
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.result_kinds import is_text_table
-from greedw_daemon.whole_runs.run_inputs import RunInputs, Use
+from greedw_daemon.whole_runs.run_inputs import PathUse, RunInputs
 
 _UNREAD_NS: Final = 0
-_USES: Final = {use.value: use for use in Use}
+_USES: Final = {use.value: use for use in PathUse}
 _SHELL_WORD: Final = re.compile(rb"(?:(-[defrs] |>>?) *[\"']?)?([\w./*?@+-]+)")
 _PATH_LIKE: Final = re.compile(rb"/|\.[A-Za-z*]")
 _SCRIPT_BYTES_MAX: Final = 2**20
@@ -47,7 +47,7 @@ def mark_unread(path: bytes) -> Version:
     return version_of(os.lstat(path))
 
 
-class InputSearch:
+class UsedPathSearch:
     """The inputs of one ended command. Use it before anything else reads the copy."""
 
     def __init__(self, files: HostedFiles, command: WholeCommand, root: bytes) -> None:
@@ -61,28 +61,30 @@ class InputSearch:
         self, before: Mapping[bytes, Version], after: Mapping[bytes, os.stat_result]
     ) -> RunInputs:
         """Return the inputs, given the copy's paths at the command's start and end."""
-        uses = {use: set[bytes]() for use in Use}
+        uses = {use: set[bytes]() for use in PathUse}
         for use, name in (*self._logged_uses(), *self._named_uses()):
-            for one in {name, self._resolved(name)} - uses[Use.WRITTEN]:
+            for one in {name, self._resolved(name)} - uses[PathUse.WRITTEN]:
                 uses[use].add(one)
         if _keeps_access_times(bytes(self._files.baseline)):
             accessed = {name for name, one in after.items() if _is_read(name, one, before)}
             # The live copy reads the files that a command writes.
-            uses[Use.READ] |= accessed - uses[Use.WRITTEN] - uses[Use.APPENDED]
+            uses[PathUse.READ] |= accessed - uses[PathUse.WRITTEN] - uses[PathUse.APPENDED]
         else:
-            files = (name for name in uses[Use.EXAMINED] & after.keys() if before.get(name))
-            uses[Use.READ] |= {name for name in files if before[name] == version_of(after[name])}
-        uses[Use.APPENDED] -= uses[Use.WRITTEN]
-        kinds = Use.READ, Use.EXAMINED, Use.LISTED, Use.PATTERN, Use.APPENDED
+            files = (name for name in uses[PathUse.EXAMINED] & after.keys() if before.get(name))
+            uses[PathUse.READ] |= {
+                name for name in files if before[name] == version_of(after[name])
+            }
+        uses[PathUse.APPENDED] -= uses[PathUse.WRITTEN]
+        kinds = PathUse.READ, PathUse.EXAMINED, PathUse.LISTED, PathUse.PATTERN, PathUse.APPENDED
         return RunInputs(*(self._in_places(uses[use]) for use in kinds))
 
-    def _logged_uses(self) -> Iterator[tuple[Use, bytes]]:
+    def _logged_uses(self) -> Iterator[tuple[PathUse, bytes]]:
         with suppress(FileNotFoundError):  # the command has not started
             for entry in self._files.use_log.read_bytes().split(b"\0"):
                 if entry[:1] in _USES and entry.startswith(self._root, 1):
                     yield _USES[entry[:1]], entry[1 + len(self._root) :]
 
-    def _named_uses(self) -> Iterator[tuple[Use, bytes]]:
+    def _named_uses(self) -> Iterator[tuple[PathUse, bytes]]:
         if self._command.is_python:
             return
         texts = [b" ".join(self._command.words)]
@@ -95,13 +97,13 @@ class InputSearch:
     def _is_program(self, name: bytes) -> bool:
         return name == os.path.normpath(os.path.join(self._command.working, self._command.words[0]))
 
-    def _uses_in(self, text: bytes) -> Iterator[tuple[Use, bytes]]:
+    def _uses_in(self, text: bytes) -> Iterator[tuple[PathUse, bytes]]:
         for operator, word in _SHELL_WORD.findall(re.sub(rb"(?m)^\s*#.*", b"", text)):
             if operator == b">" or not (operator or _PATH_LIKE.search(word)):
                 continue
             path = os.path.join(self._command.working, word.removeprefix(self._root))
-            use = Use.PATTERN if b"*" in word or b"?" in word else Use.EXAMINED
-            yield Use.APPENDED if operator == b">>" else use, os.path.normpath(path)
+            use = PathUse.PATTERN if b"*" in word or b"?" in word else PathUse.EXAMINED
+            yield PathUse.APPENDED if operator == b">>" else use, os.path.normpath(path)
 
     def _resolved(self, name: bytes) -> bytes:
         directory, entry = os.path.split(self._root + name)

@@ -9,7 +9,7 @@ from greedw_p2p.record import Record, pack, unpack
 from greedw_p2p.shipping.bundle import UNPACKED_BYTES_MAX
 
 
-class Use(bytes, Enum):
+class PathUse(bytes, Enum):
     """The letters in the log of ``startup/greedw_use_log.py``."""
 
     READ = b"R"
