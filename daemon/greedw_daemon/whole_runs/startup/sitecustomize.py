@@ -115,7 +115,7 @@ def _install() -> None:
 
 def _start() -> None:
     if "_GREEDW_USE_LOG" in os.environ and hasattr(sys, "addaudithook"):
-        __import__("greedw_use_log").install()
+        import_module("greedw_use_log").install()
     sys.path[:] = [entry for entry in sys.path if entry != _DIRECTORY]
     if os.path.isfile(_FILE):
         _install()
