@@ -176,7 +176,8 @@ def test_queued_run_has_the_submitted_files_and_overwrites_no_other_result(offic
     runs = []
     for rate in ("first", "second"):
         write("rate", rate)
-        runs.append(office.detach(f"{code}; write('out/{rate}', ''); print('loss of {rate}')"))
+        own = f"{code}; write('out/{rate}', ''); print('loss of {rate}')"
+        runs.append(office.detach(own, "--without", "laptop", on="any"))
     write("rate", "edited")
     office.wait_for(runs[1], f"{runs[0]}, which uses the device of desk")
     assert re.search(f"{runs[0]} +running +desk", office.greedw("status", on=office.desk).out)

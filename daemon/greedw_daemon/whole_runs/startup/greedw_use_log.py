@@ -1,7 +1,7 @@
 """Logs the paths of a run's copy that a Python process uses, in Python 3.8 and later.
 
-An entry of the log is a letter of ``run_inputs.PathUse``, a path and a null byte. All processes of a
-command share the log, and each entry is written once. Imports are not logged.
+An entry of the log is a letter of ``run_inputs.PathUse``, a path and a null byte. All processes of
+a command share the log, and each entry is written once. Imports are not logged.
 """
 
 from __future__ import annotations
