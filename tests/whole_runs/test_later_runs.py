@@ -43,7 +43,8 @@ def copy_on(daemon):
 
 def wait_for_release(office, host="desk"):
     state_dir = office.cluster.daemons[host].state_dir
-    office.wait(lambda: not list(state_dir.glob("hosted/*.*/[0-9]*")), "the release")
+    pending = "hosted/*.*/[0-9]*", "hosted/*.*/finished"
+    office.wait(lambda: not any(list(state_dir.glob(one)) for one in pending), "the release")
 
 
 @pytest.mark.boundary
@@ -101,13 +102,16 @@ def test_queued_run_keeps_an_own_result_that_the_running_one_overwrites(own_offi
     wait_for_release(office)
     office.detach("gate('go'); open('model', 'r+b').write(b'changed')")
     office.reach("go")
-    second = office.detach("import shutil; shutil.copy('model', 'seen')")
+    second = office.detach(
+        "import shutil; shutil.copy('model', 'seen')", "--without", "laptop", on="any"
+    )
     office.laptop.kill()
     office.open("go")
     office.wait_for(second, "laptop to fetch its results", on=office.desk)
     office.cluster.start("laptop")
-    office.wait_for(second, "finished")
-    assert Path("seen").read_bytes() == Path("../expected").read_bytes()
+    office.wait_for(second, "failed")  # at home, it would have read the changed model
+    seen = Path("greedw-runs", second, "files/seen")
+    assert seen.read_bytes() == Path("../expected").read_bytes()
 
 
 def test_result_of_a_failed_run_serves_both_the_next_run_and_a_resume(office):
@@ -139,7 +143,7 @@ def test_new_results_that_are_most_of_the_project_get_one_note(office, monkeypat
     def notes():
         sizes = {str(path): path.stat().st_size for path in Path.cwd().iterdir()}
         runs = earlier_runs.EarlierRuns(office.laptop.state_dir, os.getcwd())
-        return list(runs.notes(b"", sizes))
+        return list(runs.notes(sizes))
 
     finished(office.run(LARGE % ("model", "model")))
     (note,) = notes()
@@ -149,18 +153,7 @@ def test_new_results_that_are_most_of_the_project_get_one_note(office, monkeypat
     assert not notes()
 
 
-def test_only_another_task_gets_a_note_on_the_open_runs(office):
-    shutil.copy("train.py", "score.py")
-    run = office.detach("gate('go')")
-    office.reach("go")
-
-    def has_note(*words):
-        done = finished(office.greedw("run", "--on", "desk", "--detach", *words))
-        return f"without the results of {run}" in done.err
-
-    assert not has_note("train.py", "pass", "--lr", "0.1")
-    assert has_note("score.py", "pass")
-    assert has_note("train.py", "pass", "--mode", "eval")
+def test_runs_of_one_module_are_one_task():
     modules = (["-m", "lab.fit", "1"], ["-m", "lab.fit", "2"], ["-m", "lab.score"])
     first, second, other = (earlier_runs.task_of((), words) for words in modules)
     assert first == second != other

@@ -28,6 +28,7 @@ from greedw_daemon.whole_runs.command_process import HostedCommand, processes_of
 from greedw_daemon.whole_runs.command_setup import CommandSetup
 from greedw_daemon.whole_runs.directories import HostedFiles, program_files, read_submission
 from greedw_daemon.whole_runs.gpu_check import RepeatedGpuCheck
+from greedw_daemon.whole_runs.input_watch import create_use_log
 from greedw_daemon.whole_runs.missing_module import missing_module_remedy
 from greedw_daemon.whole_runs.path_lists import PathList
 from greedw_daemon.whole_runs.remembered_paths import RememberedPaths
@@ -76,6 +77,8 @@ class _AttemptSupervisor:
             setup.write_watched(remembered.start(self._command.unsent_samples))
             arguments = setup.arguments(launch, python, base)
             variables = setup.variables(launch, python, base)
+            if self._command.earlier:
+                variables |= create_use_log(files, self._paths.root)
             started = arguments
             if self._command.training is not None:
                 script = self._submission, launch, arguments, variables
@@ -127,6 +130,8 @@ class _AttemptSupervisor:
         code = 128 - status if status < 0 else status
         if status == -signal.SIGKILL:
             return AttemptOutcome(Ending.LOST, "it was killed, possibly for lack of memory", code)
+        if process.error and not code:
+            return AttemptOutcome(Ending.EXITED, as_reason(process.error))
         return AttemptOutcome(Ending.EXITED, as_reason("; ".join(process.warnings)), code)
 
     def recover(self) -> AttemptOutcome:
