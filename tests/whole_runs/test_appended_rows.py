@@ -98,6 +98,14 @@ def test_resumed_run_appends_the_rows_that_had_stayed_staged(project):
     assert (project / "all.csv").read_text() == "h\nlocal\n1\n2\n"
 
 
+def test_list_that_a_run_has_rewritten_unchanged_belongs_to_its_model(project):
+    write(project / "words.txt", "cat\n")
+    run = Run(project, "run", {"words.txt": "cat\n", "model": "for cat"})
+    write(project / "words.txt", "dog\n")
+    run.deliver()
+    assert (bool(run.missing.error), (project / "model").exists()) == (True, False)
+
+
 def test_local_writer_that_appends_keeps_its_table(project):
     write(project / "all.csv", "h\n")
     run = Run(project, "run", {"all.csv": "h\nremote\n"})

@@ -38,7 +38,7 @@ from greedw_daemon.whole_runs.appended_rows import (
     ends_with_line,
     header_bytes,
 )
-from greedw_daemon.whole_runs.command_source import CommandSource
+from greedw_daemon.whole_runs.command_source import CommandSource, TableUse
 from greedw_daemon.whole_runs.delivery_records import CreatedPaths
 from greedw_daemon.whole_runs.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.path_lists import PathKind, PathState
@@ -256,6 +256,11 @@ class DeliveryPlanner:
             return None
         is_equal = change.old.has_content_of(change.new)
         if is_equal and (self._is_unchanged(change.old) or self._protected.has(change.new.name)):
+            return None
+        # A file that the run has rewritten with its submitted content may belong to its model.
+        sent = self._submitted.get(change.new.name)
+        is_rewritten = sent is not None and sent.has_content_of(change.new)
+        if is_rewritten and self._source.use_of(change.new.name) is not TableUse.KEEPS:
             return None
         base = self._arrived.get(change.new.name)
         fetched = self._fetched.path_of(change.new)
