@@ -17,7 +17,7 @@ from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack
 from tests.support.deliveries import DIRECTORY, Crash, Run, contents, write
 
-NAMES = ["top", "log", "out/model", "out/log", "out/deep/state", "other/model"]
+NAMES = ["top", "plot", "out/model", "out/plot", "out/deep/state", "other/model"]
 
 
 @pytest.fixture(autouse=True)
@@ -102,7 +102,7 @@ def test_interrupted_deliveries_among_edits_lose_no_content(tmp_path, monkeypatc
             arrived = {name for name, new in run.results.items() if new} - staged.keys()
             assert scenario.edit_rate or not (staged and arrived), f"seed {seed}"
             assert staged.keys() == run.reasons().keys(), f"seed {seed}"
-            assert run.missing.error or staged.keys() <= {"log", "out/log"}, f"seed {seed}"
+            assert run.missing.error or not staged, f"seed {seed}"
     assert crashes > len(seeds)
 
 
