@@ -174,6 +174,18 @@ _VARIABLE_LINE: Final = re.compile(rb"^(?:export )?[A-Z_]+ ?= ?\S+\s*$", re.MULT
 
 _URL_WITH_PASSWORD: Final = re.compile(rb"://[\w.-]+:[^\s/@${<]+@")
 
+_VALUES: Final = (
+    *(re.compile(rb"(%b[\w-]*)" % one.pattern) for one in (*_SERVICE_TOKENS, _AWS_KEY)),
+    re.compile(rb"://[\w.%-]*:([^\s/@${<*]+)@"),
+    re.compile(rb"://([\w-]{20,})@"),
+    re.compile(rb"Bearer +([\w.+/=-]{16,})"),
+    re.compile(rb"(?i)[?&](?:sig|[\w-]*signature)=([\w%+/=-]{16,})"),
+)
+"""The first group of each is a credential in any text."""
+
+_SETTING_VALUE: Final = re.compile(_SECRET_SETTING.pattern, re.VERBOSE | re.IGNORECASE)
+_KEY_WORD: Final = re.compile(rb"[\w.+/-]{16,}")
+
 
 class Evidence(Flag):
     """The signs of a credential in a file."""
@@ -203,6 +215,23 @@ def may_hold_secret(name: str, content: bytes) -> bool:
         (found["certain"] and not found["argument"]) or _RANDOM_VALUE.match(found["value"])
         for found in _literal_settings(name, content)
     )
+
+
+def credential_values(name: str, content: bytes) -> set[bytes]:
+    """Return the keys, tokens and passwords in a file, or in a text if ``name`` is empty."""
+    values = {found[1] for pattern in _VALUES for found in pattern.finditer(content)}
+    lines = (line for line in content.splitlines() if _SECRET_WORD.search(line.lower()))
+    for found in (found for line in lines for found in _SETTING_VALUE.finditer(line)):
+        value = re.split(rb"[&,;)\]}\\]", found["value"])[0]
+        is_certain = found["certain"] and found["certain"].lower() != b"token"
+        is_literal = found["quote"] or (name and not name.endswith(".py"))
+        is_password = is_certain and is_literal and not found["argument"]
+        if is_password or (_RANDOM_VALUE if is_certain else _KEY_VALUE).match(value):
+            values.add(value)
+    stem = os.path.splitext(os.path.basename(name))[0]
+    if _is_credential_path(name) or _TEXT_STEM.search(stem):
+        values.update(filter(_RANDOM_VALUE.match, _KEY_WORD.findall(content)))
+    return {value for value in values if value.strip(b"*")}
 
 
 def _assigns_key(name: str, content: bytes) -> bool:

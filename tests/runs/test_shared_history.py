@@ -52,6 +52,12 @@ def test_newest_version_of_a_run_wins(tmp_path, version, state):
     assert learn(tmp_path, [], [], (RUN, other)).runs["a"].state == state
 
 
+def test_stored_command_of_an_earlier_release_loses_its_credential(tmp_path):
+    earlier = replace(RUN, command="train.py --hub_token private-value --rate 1")
+    stored = learn(tmp_path, [], [], (earlier,)).runs["a"]
+    assert stored.command == "train.py --hub_token ******** --rate 1"
+
+
 @pytest.mark.parametrize(
     ("jobs", "find", "expected"),
     [

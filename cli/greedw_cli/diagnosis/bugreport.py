@@ -17,7 +17,7 @@ from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, chosen_state_dir
 from greedw_cli.diagnosis.daemon_process import launch_info, log_of
 from greedw_cli.diagnosis.doctor import findings_json, run_checks
 from greedw_cli.diagnosis.machine import versions
-from greedw_cli.diagnosis.redaction import Redactor
+from greedw_cli.diagnosis.redaction import Redactor, without_arguments
 from greedw_daemon.configuration.settings import collect_raw_settings
 from greedw_daemon.configuration.sources import describe_settings
 from greedw_daemon.control import calls
@@ -56,8 +56,8 @@ def bugreport(
 ) -> None:
     """Write an archive for a bug report: status, events, plan, doctor, settings, log.
 
-    Invitations, keys and other secrets are redacted; machine names and addresses are not. Without a
-    running daemon, the archive contains less.
+    Invitations, keys and the arguments of runs are redacted; machine names and addresses are not.
+    Without a running daemon, the archive contains less.
     """
     directory = chosen_state_dir(context, state_dir)
     stamp = time.strftime("%Y%m%d-%H%M%S")
@@ -78,7 +78,8 @@ def collect(state_dir: Path) -> dict[str, str]:
     """Return the redacted contents of a report's files, by file name."""
     client = ControlClient(state_dir, CALL_TIMEOUT_S)
     responses = {file: _try_call(client, call) for file, call in _CALLS.items()}
-    for run in responses["status.json"].get("runs", ()):
+    runs = responses["status.json"].get("runs", ())
+    for run in runs:
         run.pop("last_output", None)  # a script may print its user's data
     pid = responses["status.json"].get("pid")
     now = datetime.now(UTC).isoformat(timespec="seconds")
@@ -95,7 +96,8 @@ def collect(state_dir: Path) -> dict[str, str]:
     texts = {name: _as_text(content) for name, content in files.items()}
     texts["daemon.log"] = log_of(pid)
     redact: Callable[[str], str] = Redactor.of(state_dir)
-    return {name: redact(text) for name, text in texts.items()}
+    commands = [run["command"] for run in runs]
+    return {name: redact(without_arguments(text, commands)) for name, text in texts.items()}
 
 
 def active_patches(state_dir: Path, daemon: int | None) -> dict[str, Any]:

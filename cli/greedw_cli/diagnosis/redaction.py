@@ -3,12 +3,14 @@
 import contextlib
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, Self
 
+from greedw_cli.console import json_text
 from greedw_cli.dashboard_address import SECRET_FILE
 from greedw_daemon.cluster.state_dir import AUTHORITY_KEY, CLUSTER, INVITES, NODE_KEY
+from greedw_p2p.shipping.secret_values import masked_text
 
 REMOVED: Final = "(removed)"
 
@@ -26,7 +28,7 @@ _KEY: Final = re.compile(
 
 
 class Redactor:
-    """Replaces invitations, private keys, and the secrets of one state directory."""
+    """Replaces invitations, credentials, and the secrets of one state directory."""
 
     def __init__(self, secrets: frozenset[str]) -> None:
         self._secrets = sorted(secrets)
@@ -55,7 +57,20 @@ class Redactor:
         text = _KEY.sub(REMOVED, text)
         for secret in self._secrets:
             text = text.replace(secret, REMOVED)
-        return _TOKEN.sub(REMOVED, text)
+        return masked_text(_TOKEN.sub(REMOVED, text))
+
+
+def without_arguments(text: str, commands: Iterable[str]) -> str:
+    """Reduce some commands to their first word, in plain text and in JSON."""
+    for command in sorted(set(commands), key=len, reverse=True):
+        program, _, arguments = command.partition(" ")
+        for spell in (str, _in_json) if arguments else ():
+            text = text.replace(spell(command), spell(f"{program} {REMOVED}"))
+    return text
+
+
+def _in_json(text: str) -> str:
+    return json_text({"": text}).removeprefix('{"":"').removesuffix('"}')
 
 
 _CREDENTIAL_NAME: Final = re.compile(r"TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)

@@ -32,6 +32,7 @@ from greedw_p2p.log.history import (
 )
 from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.node.status import JobStage, JobStatus, JobTiming
+from greedw_p2p.shipping.secret_values import masked_command
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
 
 log = get_logger()
@@ -62,7 +63,7 @@ class JobHistoryStore:
         if history is not None:
             self._records = {record.state.spec.id: record for record in history.jobs}
             self._data_descriptions = {found.job: found for found in history.data}
-            self.runs = {run.id: run for run in history.runs}
+            self.runs = {run.id: _masked(run) for run in history.runs}
             self._times = {times.job: times for times in history.times}
 
     def on_commit(self, job: JobState | None, records: Callable[[], Iterable[JobRecord]]) -> None:
@@ -227,6 +228,11 @@ def stored_status_entries(state_dir: Path) -> list[JobStatus]:
     except StateDirError:
         return []
     return [] if history is None else list(map(_status_entry, history.jobs))
+
+
+def _masked(run: RunSummary) -> RunSummary:
+    """Releases up to 0.8.0 have stored commands with their credentials."""
+    return replace(run, command=masked_command(run.command))
 
 
 def _has_ended(record: JobRecord) -> bool:

@@ -326,6 +326,7 @@ class ActiveJobLoader:
             if has_credentials:  # a library may read them when it is imported
                 await self._worker.process.stop()
                 return
+            await self._worker.pass_credentials(self._worker.process, PROGRAM, main)
             try:
                 await self._worker.process.load_program(main, None)
             except WorkerError as error:

@@ -111,8 +111,11 @@ class JobWorker:
         return self._context.data_sets.localize_spec(spec)
 
     async def pass_credentials(self, worker: Worker, kind: str, main: str) -> None:
-        """Give a worker its program's credentials, before any request that loads the program."""
-        if kind == PROGRAM and (values := await self._context.programs.credentials_for(main)):
+        """Give a worker its program's credentials and mask them, before it loads the program."""
+        if kind != PROGRAM:
+            return
+        worker.mask(await self._context.programs.secrets_in(main))
+        if values := await self._context.programs.credentials_for(main):
             worker.send(Preload(PROGRAM, credentials=tuple(values.items())))
 
     def use_script_time(self, script_time: StepTime | None) -> None:

@@ -170,6 +170,10 @@ class ProgramDistributor:
         """Return the credentials of the program with this main file; raises DataSetError."""
         return await self.credentials.obtain(self._files.digest_at(main), FETCH_TIMEOUT_S)
 
+    async def secrets_in(self, main: str) -> set[bytes]:
+        """Return the credentials in the arguments and files of the program with this main file."""
+        return await asyncio.to_thread(self._files.secrets_in, self._files.digest_at(main))
+
     async def interpreter_for(self, directory: Path) -> str:
         """Return the recorded interpreter of the program in a directory; raises DataSetError."""
         digest = self._files.digest_at(str(directory))

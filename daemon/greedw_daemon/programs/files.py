@@ -37,6 +37,7 @@ from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX, Bundle, digest_of, unpa
 from greedw_p2p.shipping.file_layout import translate_bundle
 from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.shipping.manifest import MANIFEST_FILE
+from greedw_p2p.shipping.secret_values import program_secrets
 
 DIRECTORY: Final = "programs"
 ENVIRONMENT_LINK: Final = "python"
@@ -127,6 +128,14 @@ class ProgramFiles:
     def credential_names(self, digest: ContentDigest) -> tuple[str, ...]:
         """Return a program's credential variables."""
         return self.launch_settings(digest).credential_names
+
+    def secrets_in(self, digest: ContentDigest) -> set[bytes]:
+        """Return the credentials in a program's arguments, stored variables and small files."""
+        launch, files = self.launch_settings(digest), dict[str, bytes]()
+        with suppress(MalformedMessageError):
+            files.update(unpack(self.read_packed(digest) or b"").files)
+        words = list(map(os.fsdecode, (*launch.arguments, *launch.variables.values())))
+        return program_secrets(words, files)
 
     def read_packed(self, digest: ContentDigest) -> bytes | None:
         """Return a stored packed program, or None if it is missing or damaged."""

@@ -10,8 +10,9 @@ from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.log.history import OwnSteps, RankStatus
 from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record
+from greedw_p2p.shipping.secret_values import masked_command
 
-_NEUTRAL_OPTIONS: Final = frozenset({"fastest", "without"})
+_NEUTRAL_OPTIONS: Final = frozenset({"fastest", "without", "named"})
 """The options that leave it to greedw where a step is computed."""
 
 
@@ -22,8 +23,8 @@ class Hosting(Record, frozen=True):
         submitter: the name of the whole run's origin.
         command_line: the user's command, without credentials.
         machines: the names of ``--on``, beginning with the host.
-        nodes: the ids of those machines.
-        excluded: the ids of all other known nodes, also of absent ones.
+        nodes: the ids of those machines. The host adds those of their further GPUs.
+        excluded: the ids of the nodes of ``--without``.
         places: the directories with the copies of the sent paths outside the project.
     """
 
@@ -107,6 +108,9 @@ class RunRecord(Record, frozen=True):
     start_variables: dict[str, bytes] | None = None
     """The shell's ``START_VARIABLES``. Until version 0.8, each script had the hash seed 0."""
 
+    masked_line: str | None = None
+    """The command without the credentials that its shell knows. Version 0.8 recorded none."""
+
     def packed(self) -> bytes:
         """Return the file's content, without its last fields if they are None.
 
@@ -119,9 +123,15 @@ class RunRecord(Record, frozen=True):
 
     @property
     def job_options(self) -> dict[str, Any]:
-        """The fields of ``JobOptions`` for the run's jobs."""
-        placement = {} if self.hosting is None else {"without": self.hosting.excluded}
-        return self.given_options | placement
+        """The fields of ``JobRequest`` that the user has chosen for the run's jobs."""
+        if self.hosting is None:
+            return self.given_options
+        return self.given_options | {"without": self.hosting.excluded, "named": self.named}
+
+    @property
+    def named(self) -> tuple[NodeId, ...]:
+        """The only nodes that may take part; empty for all."""
+        return () if self.hosting is None else self.hosting.nodes
 
     @property
     def given_options(self) -> dict[str, Any]:
@@ -158,5 +168,12 @@ class RunRecord(Record, frozen=True):
 
     @property
     def command_line(self) -> str:
-        """The script and its arguments, for display."""
+        """The script and its arguments, for its user's terminal."""
         return shlex.join(word.decode(errors="backslashreplace") for word in self.command)
+
+    @property
+    def public_line(self) -> str:
+        """The command without credentials, for the listings of all machines."""
+        if self.hosting is not None:
+            return self.hosting.command_line
+        return self.masked_line or masked_command(self.command_line)

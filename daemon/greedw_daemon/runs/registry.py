@@ -213,7 +213,7 @@ class RunRegistry:
                         record.id,
                         self._me.node,
                         self._me.name,
-                        (record.hosting or record).command_line[:TEXT_CHARS_MAX],
+                        record.public_line[:TEXT_CHARS_MAX],
                         record.started_s or int(directory.path.stat().st_mtime),
                         state,
                         JobId(record.job) or None,

@@ -13,6 +13,7 @@ from greedw_daemon.system.terminal_text import plain
 from greedw_p2p.limits import KIB
 from greedw_p2p.log.history import RunState
 from greedw_p2p.programs.marked_lines import MARK_START
+from greedw_p2p.shipping.secret_values import masked_text
 
 LINE_CHARS_MAX: Final = 200
 
@@ -35,7 +36,8 @@ class LocalDetails(NamedTuple):
 def read_details(directory: RunDirectory, record: RunRecord, state: RunState) -> LocalDetails:
     """Return the values of a run on this machine."""
     # Only the output of whole runs is stored with masked credentials.
-    line = "" if record.credentials else last_line(directory.outputs, state)
+    is_private = record.credentials or record.hosting is not None
+    line = "" if is_private else last_line(directory.outputs, state)
     reason = ""
     with suppress(OSError):
         reason = (directory.path / _REASON_FILE).read_text(errors="replace")
@@ -46,7 +48,9 @@ def read_details(directory: RunDirectory, record: RunRecord, state: RunState) ->
 def store_alone_reason(run: Path, reason: str) -> None:
     """Store why a run's script computes its own steps, if the disk allows it."""
     with suppress(OSError):
-        (run / _REASON_FILE).write_text(" ".join(reason.split()), errors="backslashreplace")
+        (run / _REASON_FILE).write_text(
+            " ".join(masked_text(reason).split()), errors="backslashreplace"
+        )
 
 
 def last_line(outputs: tuple[Path, Path], state: RunState) -> str:
@@ -86,7 +90,7 @@ def _line_before(path: Path, end: int, _modified_ns: int) -> str:
         tail = rest if rest.strip() else tail
     for piece in reversed(_LINE_END.split(_OWN_LINE.sub(b"", tail).decode(errors="replace"))):
         if line := " ".join(plain(piece).split()):
-            return shortened(line, LINE_CHARS_MAX)
+            return shortened(masked_text(line), LINE_CHARS_MAX)
     return ""
 
 

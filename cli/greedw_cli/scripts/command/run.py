@@ -33,6 +33,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.whole_runs.command_text import masked_line
 from greedw_daemon.whole_runs.directories import RUN_MARK, sent_run_ids
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import RunState
@@ -192,6 +193,7 @@ def run(
         search_paths={n: os.environb[n] for n in (b"PATH", b"PYTHONPATH") if n in os.environb},
         ranks=launch.options,
         start_variables=encode_start_variables(os.environ),
+        masked_line=masked_line(resolved.words, {}),
     )
     if in_slurm:
         task = Task.from_environment()

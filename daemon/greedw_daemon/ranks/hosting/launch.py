@@ -97,7 +97,8 @@ class HostedLaunch:
             run,
             lambda other: context.post(InstallProgress(run, "", whole_run=other)),
         )
-        self.program = PreparedProgram(directory, environment.resources, credentials)
+        secrets = await programs.secrets_in(main)
+        self.program = PreparedProgram(directory, environment.resources, credentials, secrets)
         if self._participant.has_gpu:
             await self._check_gpu(self.program)
         self._report(self._participant.prepared)

@@ -7,7 +7,7 @@ import re
 import signal
 import subprocess
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final
@@ -44,14 +44,16 @@ class PreparedProgram:
     directory: Path
     resources: WorkerResources
     credentials: Mapping[str, bytes]
+    secrets: Collection[bytes] = ()
+    """The credentials in its arguments and files."""
 
 
 class _Output:
     """Logs a process's output, and keeps its end."""
 
-    def __init__(self, pipe: IO[bytes], run: JobId, credentials: Mapping[str, bytes]) -> None:
+    def __init__(self, pipe: IO[bytes], run: JobId, secrets: Iterable[bytes]) -> None:
         self._pipe, self._log, self._mask = pipe, WorkerOutput(run), CredentialMask()
-        self._mask.add(credentials.items())
+        self._mask.add_values(secrets)
         self._tail = b""
         os.set_blocking(pipe.fileno(), False)
         asyncio.get_running_loop().add_reader(pipe.fileno(), self._read)
@@ -78,7 +80,8 @@ async def run_rank(settings: RankSettings, program: PreparedProgram, scratch: Pa
     """Run a rank until it exits, or end it on cancellation; raises OSError."""
     process = _spawn(settings, program, scratch)
     assert process.stdout is not None, "the output is a pipe"
-    output = _Output(process.stdout, JobId(settings.run), program.credentials)
+    secrets = *program.credentials.values(), *program.secrets
+    output = _Output(process.stdout, JobId(settings.run), secrets)
     try:
         await _wait(process)
     finally:

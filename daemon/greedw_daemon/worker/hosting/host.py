@@ -15,7 +15,7 @@ import os
 import socket
 import subprocess
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, Protocol, Self, TypeVar
@@ -397,6 +397,10 @@ class Worker:
                 )
                 raise failure.error()
         return opened
+
+    def mask(self, values: Iterable[bytes]) -> None:
+        """Remove further credentials from the worker's output and errors."""
+        self._mask.add_values(values)
 
     def send(self, request: Request, snapshot: Snapshot | None = None) -> None:
         """Send a request, and with it a snapshot, without waiting for a reply."""

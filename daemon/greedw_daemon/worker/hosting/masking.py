@@ -22,8 +22,11 @@ class CredentialMask:
 
     def add(self, variables: Iterable[tuple[str, bytes]]) -> None:
         """Mask the values of these variables from now on."""
-        values = {*self._values, *(value for _, value in variables if value)}
-        self._values = sorted(values, key=len, reverse=True)
+        self.add_values(value for _, value in variables)
+
+    def add_values(self, values: Iterable[bytes]) -> None:
+        """Mask these values from now on."""
+        self._values = sorted({*self._values, *filter(None, values)}, key=len, reverse=True)
 
     def output(self, data: bytes) -> bytes:
         """Mask the next part of a stream. The possible start of a value waits for the next part."""
