@@ -43,6 +43,7 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 os.environ.pop("GREEDW_STATE_DIR", None)
 os.environ["GREEDW_CONFIG"] = os.devnull
 os.environ["GREEDW_NODE_ROLE"] = "single"  # also on a host with several GPUs
+os.environ["_GREEDW_KEEP_VARIABLES"] = "1"  # workers need those of the fork server and the tests
 os.environ.pop("NOTIFY_SOCKET", None)
 # Without this directory, greedw finds no systemd user instance, and creates no service or scope.
 os.environ["XDG_RUNTIME_DIR"] = os.devnull

@@ -66,6 +66,7 @@ from greedw_daemon.system.suspend import SuspendInhibitor
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.system.throttle import CpuThrottle, read_busy_times
 from greedw_daemon.upgrading.installation import installation_of_process
+from greedw_daemon.worker.hosting.process import inherited_variables
 from greedw_daemon.worker.resources import threads_per_node
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
@@ -516,7 +517,7 @@ class Daemon:
         return calls.SettingsReply(describe_settings(self._raw_settings))
 
     async def _environment(self, _call: calls.GetEnvironment) -> calls.EnvironmentReply:
-        return calls.EnvironmentReply(dict(os.environ))
+        return calls.EnvironmentReply(inherited_variables())
 
     async def _permissions(self, call: calls.UpdatePermissions) -> calls.Permissions:
         permission = self._program_permission

@@ -167,7 +167,7 @@ def _refuse_exec(worker: int, _arguments: object) -> None:
     if os.getpid() == worker:
         raise ProgramError(
             "the script replaces its process with exec in a worker, but not in the user's process",
-            hint="pass the variable that it tests with --env, or set it where greedwd is started",
+            hint="pass the variable that it tests with --env",
         )
 
 

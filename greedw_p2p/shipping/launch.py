@@ -1,9 +1,9 @@
 """A program's launch environment for ``check``, ``train``, ``export`` and ``predict``.
 
 The working directory holds a copy of the program's files. ``sys.argv`` has the file name and the
-arguments that followed ``--``. The environment is that of the machine's daemon, plus the variables
-of ``--env``. Arguments and variables are packed with the program, so they reach every member and
-last as long as the job's checkpoints. Of a credential, only the name is packed.
+arguments that followed ``--``. The environment has the variables that describe the machine, plus
+those of ``--env``. Arguments and variables are packed with the program, so they reach every member
+that runs it, and last as long as the job's checkpoints. Of a credential, only the name is packed.
 """
 
 import ast

@@ -82,7 +82,7 @@ def wait_for_member(machine, options=""):
 
 def test_daemon_survives_the_logout_and_gets_the_vote_of_a_laptop(machines):
     laptop, desk, _ = machines
-    (desk.files / ".bashrc").write_text(f"export AWKWARD={shlex.quote(AWKWARD)}\n")
+    (desk.files / ".bashrc").write_text(f"export UV_AWKWARD={shlex.quote(AWKWARD)}\n")
     output = shown(laptop, "greedw up --yes desk")
     assert "the daemon of laptop does not return after a reboot" in output
     assert "is a member, and starts at boot" in output
@@ -144,10 +144,10 @@ def test_refused_lingering_is_reported_and_the_remedy_works(machines):
     assert "sudo loginctl enable-linger ada" in output
     wait_for_logout(shed)
     assert (shed.run("greedw status").returncode, units_of(shed)) == (Exit.NOT_RUNNING, [])
-    shown(shed, "EARLIER=1 greedw up")  # outside any login
+    shown(shed, "UV_EARLIER=1 greedw up")  # outside any login
     rule.unlink()
     assert "and starts at boot" in shown(laptop, "greedw up --yes shed")
-    assert "EARLIER=1" in shed.output(f"cat /proc/{status_of(shed)['pid']}/environ")
+    assert "UV_EARLIER=1" in shed.output(f"cat /proc/{status_of(shed)['pid']}/environ")
 
 
 def test_daemons_return_after_a_reboot_with_their_environment(machines):
@@ -158,7 +158,7 @@ def test_daemons_return_after_a_reboot_with_their_environment(machines):
     wait_for_member(desk)
     wait_for_member(shed)
     wait_for_member(desk, "--state-dir second")
-    assert f"AWKWARD={AWKWARD}\0" in desk.output(f"cat /proc/{status_of(desk)['pid']}/environ")
+    assert f"UV_AWKWARD={AWKWARD}\0" in desk.output(f"cat /proc/{status_of(desk)['pid']}/environ")
     assert not [unit for unit in units_of(desk) if unit.is_file() and "hunter" in unit.read_text()]
     second = status_of(desk, "--state-dir second")["pid"]
     assert desk.output(f"taskset -p {second}; ps -o ni= {second}").split()[-2:] == ["1", "3"]

@@ -15,7 +15,8 @@ from greedw_cli.machine.shutdown import shut_down
 from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import START_TIMEOUT_S, WaitingClient
 from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.configuration.sources import CONFIG_VARIABLE, JOIN_VARIABLE, variable_of
+from greedw_daemon.configuration.run_variables import KEEP_ALL, daemon_variables
+from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
 from greedw_daemon.control import calls
 from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_daemon.system.proc_files import stderr_of
@@ -43,6 +44,7 @@ def start_daemon(
     *,
     ends_with_caller: bool = False,
     logs_to_file: bool = True,
+    serves_caller: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start a daemon in its own session, so that it outlives the terminal, and wait until ready.
 
@@ -51,6 +53,7 @@ def start_daemon(
         options: settings by name, such as ``{"listen": "0.0.0.0:0"}``.
         ends_with_caller: whether the daemon shuts down when the calling thread ends.
         logs_to_file: whether the log goes to the state directory, or else to standard error.
+        serves_caller: whether it has only the caller's run, and so gets all of its variables.
 
     Raises:
         DaemonError: the daemon exits, or is not ready in time.
@@ -58,6 +61,7 @@ def start_daemon(
     """
     directory = directory.absolute()
     command = _prepare(directory, options)
+    shell = os.environ | KEEP_ALL if serves_caller else os.environ
     with _open_log(directory) if logs_to_file else contextlib.nullcontext() as log:
         log_start = None if log is None else log.tell()
         process = subprocess.Popen(  # noqa: S603 - greedwd
@@ -66,7 +70,7 @@ def start_daemon(
             stdout=log,
             stderr=log,
             cwd=directory,
-            env=_environment(ends_with_caller=ends_with_caller),
+            env=_environment(shell, ends_with_caller=ends_with_caller),
             start_new_session=True,
         )
     try:
@@ -85,7 +89,7 @@ def install_service(directory: Path, options: Mapping[str, str]) -> None:
         StateDirError: the directory is unusable.
     """
     command = _prepare(directory.absolute(), options)
-    UserService(directory).install(command, _environment(ends_with_caller=False))
+    UserService(directory).install(command, _environment(os.environ, ends_with_caller=False))
 
 
 def start_service(directory: Path) -> None:
@@ -170,9 +174,8 @@ def _open_log(directory: Path) -> BinaryIO:
         raise DaemonError(f"cannot write the daemon's log {path}: {error.strerror}") from error
 
 
-def _environment(*, ends_with_caller: bool) -> dict[str, str]:
-    """Return the daemon's environment. It omits the token, because programs inherit it."""
-    environment = {name: value for name, value in os.environ.items() if name != JOIN_VARIABLE}
+def _environment(shell: Mapping[str, str], *, ends_with_caller: bool) -> dict[str, str]:
+    environment = daemon_variables(shell)
     for name in _PATH_VARIABLES:
         if environment.get(name):
             environment[name] = str(Path(os.path.expanduser(environment[name])).absolute())

@@ -26,6 +26,7 @@ from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.last_start import ADDRESS
+from greedw_daemon.configuration.run_variables import daemon_variables
 from greedw_daemon.configuration.settings import Settings, collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import DEFAULT
 from greedw_daemon.control import calls
@@ -145,7 +146,8 @@ def _keep(directory: Path, status: DaemonStatus) -> RunningDaemon:
 def _launch_of(pid: int) -> tuple[list[str], dict[str, str]]:
     """Return a daemon's command and environment."""
     try:
-        return arguments_of(pid, "surrogateescape"), environment_of(pid, "surrogateescape")
+        variables = daemon_variables(environment_of(pid, "surrogateescape"))
+        return arguments_of(pid, "surrogateescape"), variables
     except OSError as error:
         raise DaemonError(
             f"process {pid} cannot be inspected: {error.strerror}",

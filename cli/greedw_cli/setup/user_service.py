@@ -18,14 +18,9 @@ from greedw_daemon.system.user_session import enable_lingering, output_of, user_
 from greedw_p2p.errors import DaemonError, StateDirError
 
 SCRIPT: Final = "service.sh"
-"""The file in the state directory that starts the daemon. It may contain secrets."""
+"""The file in the state directory that starts the daemon. It may have a proxy's password."""
 
 _TEMPORARY: Final = ("/tmp", "/var/tmp", "/run/user", "/dev/shm")  # noqa: S108
-
-_SET_BY_SYSTEMD: Final = re.compile(
-    r"NOTIFY_SOCKET|WATCHDOG_(USEC|PID)|INVOCATION_ID|JOURNAL_STREAM|SYSTEMD_EXEC_PID|MANAGERPID|PWD"
-)
-"""Variables whose values in the calling shell would be wrong in the service."""
 
 
 class UserService:
@@ -156,7 +151,7 @@ def _script_text(directory: Path, command: Sequence[str], environment: Mapping[s
         *(
             f"command export {name}={shlex.quote(value)}"
             for name, value in environment.items()
-            if name.isascii() and name.isidentifier() and not _SET_BY_SYSTEMD.fullmatch(name)
+            if name.isascii() and name.isidentifier()
         ),
         f"exec {shlex.join(command)}",
     ]

@@ -82,7 +82,10 @@ def task_daemon(task: Task) -> Generator[TaskDaemon]:
         try:
             # Only the first task reports the progress of its start.
             with contextlib.redirect_stderr(io.StringIO() if task.rank else sys.stderr):
-                process = start_daemon(state_dir, _options(task, state_dir), ends_with_caller=True)
+                options = _options(task, state_dir)
+                process = start_daemon(
+                    state_dir, options, ends_with_caller=True, serves_caller=True
+                )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         try:

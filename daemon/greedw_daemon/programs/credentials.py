@@ -52,7 +52,7 @@ class ProgramCredentials:
         if len(msgspec.msgpack.encode(values)) > BYTES_MAX:
             raise DaemonError(
                 f"--env: the values of {', '.join(values)} exceed {BYTES_MAX:,} bytes",
-                hint="set them on each machine, where greedwd is started",
+                hint="put them into a file, and send that with --with",
                 exit_code=Exit.WRONG_USAGE,
             )
         if set(values) != set(await asyncio.to_thread(self._files.credential_names, digest)):

@@ -16,7 +16,7 @@ from greedw_daemon.system.gpus import isolate_gpu
 from greedw_daemon.whole_runs.context import WholeRunContext
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.preparation import PreparedRun
-from greedw_daemon.worker.hosting.process import SERVICE_VARIABLES, THREAD_CAPS
+from greedw_daemon.worker.hosting.process import THREAD_CAPS, inherited_variables
 from greedw_p2p.programs.marked_lines import marked
 from greedw_p2p.record import pack
 from greedw_p2p.whole_runs.records import AttemptOutcome, Ending, Goal, RunOrder, as_reason
@@ -101,13 +101,12 @@ class AttemptProcess:
         self._child = None
         if (lock := self.files.lock()) is None:
             return
-        inherited = {name: one for name, one in os.environ.items() if name not in SERVICE_VARIABLES}
         arguments = str(self.files.path), pack(self._submission).hex(), *interpreters
         try:
             with self.files.log.open("ab") as log:
                 self._child = subprocess.Popen(  # noqa: S603 - greedw's own module
                     [*launcher, "-P", "-m", _MODULE, *arguments],
-                    env={**inherited, **variables},
+                    env={**inherited_variables(), **variables},
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,

@@ -51,7 +51,7 @@ def directory(tmp_path, monkeypatch, calls):
 
 def test_daemon_gets_its_exact_environment_from_a_private_file(directory, calls):
     service, secret = UserService(directory), b"hunter2 '\"$(id) %h\\\n\xff"
-    variables = {"SECRET": os.fsdecode(secret), "NOTIFY_SOCKET": "stale", "BASH_FUNC_f%%": "() {}"}
+    variables = {"SECRET": os.fsdecode(secret), "BASH_FUNC_f%%": "() {}"}
     service.install(["env", "-0"], variables)
 
     subprocess.run(["sh", directory / SCRIPT], env={"NOTIFY_SOCKET": "new"}, check=True, timeout=60)

@@ -12,6 +12,7 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 import greedw_p2p
+from greedw_daemon.configuration.run_variables import run_variables
 from greedw_daemon.system.gpus import isolate_gpu
 from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_daemon.worker.resources import WorkerResources
@@ -58,19 +59,23 @@ class ProcessExit:
         return message
 
 
+def inherited_variables() -> dict[str, str]:
+    """Return the variables that this daemon gives to every process with a user's code."""
+    kept = run_variables(os.environ)
+    return {name: value for name, value in kept.items() if name not in SERVICE_VARIABLES}
+
+
 def worker_environment(
     threads: int,
     resources: WorkerResources | None = None,
-    daemon_environment: Mapping[str, str] = os.environ,
+    inherited: Mapping[str, str] | None = None,
 ) -> dict[str, str]:
     """Return a worker's environment, which limits BLAS and numba to ``threads`` threads.
 
     The job decides the hash seed and the other start variables. Output is unbuffered, because
-    workers exit without flushing.
+    workers exit without flushing. ``inherited`` replaces this daemon's variables for runs.
     """
-    environment = {
-        name: v for name, v in daemon_environment.items() if name not in SERVICE_VARIABLES
-    }
+    environment = inherited_variables() if inherited is None else dict(inherited)
     if resources is not None and resources.python is not None:  # as in an activated environment
         environment["PATH"] = (
             f"{Path(resources.python).parent}:{environment.get('PATH', os.defpath)}"
