@@ -97,6 +97,19 @@ def test_failing_hosts_are_named_and_do_not_stop_the_others(machines: Machines) 
 
 
 @pytest.mark.slow
+def test_repeated_setup_keeps_a_withheld_permission(machines: Machines) -> None:
+    attic, desk, _ = machines.values()
+
+    def permissions_after(options: str) -> tuple[str, bool]:
+        attic.output(f"greedw up --yes {options} desk")
+        report = json.loads(desk.output("greedw up --json"))
+        return report["programs"], report["packages"]
+
+    assert permissions_after("--no-programs") == permissions_after("") == ("own", False)
+    assert permissions_after("--programs") == ("members", True)
+
+
+@pytest.mark.slow
 def test_upgrade_installs_the_local_build_on_a_host(machines: Machines) -> None:
     attic, desk, _ = machines.values()
     before = json.loads(attic.output("greedw up --yes --json desk"))

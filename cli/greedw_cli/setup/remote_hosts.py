@@ -16,6 +16,7 @@ from greedw_cli.cluster.questions import can_ask, confirm
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.setup.build_wheel import own_wheel
+from greedw_cli.setup.host_permissions import Permissions, stored_permissions
 from greedw_cli.setup.local_daemon import create_token
 from greedw_cli.setup.remote_installation import RemoteInstallation
 from greedw_cli.setup.ssh_connection import PromptNeededError, SshConnection
@@ -65,7 +66,8 @@ def set_up_hosts(
 ) -> tuple[list[HostResult], dict[str, JoinedNode]]:
     """Install this build on the hosts, and join them to the cluster of the local daemon.
 
-    A login is the owner's permission, so ``programs`` and ``packages`` are on unless False.
+    A login is the owner's permission, so None allows ``programs`` and ``packages`` on each host
+    that has not withheld them before.
 
     Returns:
         Each host's result, and the node of each host that has joined, in the order of ``hosts``.
@@ -73,18 +75,16 @@ def set_up_hosts(
     Raises:
         DaemonError: a host's name is invalid, or the user did not confirm.
     """
-    programs = programs is not False
-    packages = programs if packages is None else packages
-    options = [f"--{'' if programs else 'no-'}programs", f"--{'' if packages else 'no-'}packages"]
     nodes: dict[str, JoinedNode] = {}
     with _Hosts(hosts) as group:
         installer = _Installer(group)
-        installer.confirm(
-            _consequences(programs=programs, packages=packages), assume_yes=assume_yes
-        )
+        consequences = _consequences(programs=programs is not False, packages=packages is not False)
+        installer.confirm(consequences, assume_yes=assume_yes)
 
         async def set_up(installation: RemoteInstallation) -> str:
             await installer.install(installation)
+            stored = await stored_permissions(installation)
+            options = Permissions(programs, packages).options(stored)
             node = nodes[installation.connection.host] = await _join(
                 installation, directory, options
             )
@@ -92,6 +92,8 @@ def set_up_hosts(
             message = f"the node {node.name} at {node.address} is {state}"
             if node.service:
                 message += ", and starts at boot"
+            if programs is None and stored.programs is False:
+                message += ". It still runs only its own programs; --programs changes that"
             if installation.connection.host in installer.changes and not node.started:
                 return f"{message}. Its daemon ran before the installation: see greedw upgrade"
             return message
@@ -173,7 +175,7 @@ def _consequences(*, programs: bool, packages: bool) -> list[str]:
         lines.append(
             f"Your login counts as the owner's permission: every member of the cluster can "
             f"{actions} there, with all privileges of that account. --no-programs and "
-            "--no-packages withhold it."
+            "--no-packages withhold it, and a host keeps such an earlier choice."
         )
     return lines
 

@@ -22,6 +22,7 @@ from greedw_cli.setup import build_wheel
 from greedw_cli.setup.build_wheel import Wheel
 from greedw_cli.setup.remote_runner import PYTHON_MIN
 from greedw_cli.setup.ssh_connection import SshConnection, cause_in
+from greedw_daemon.configuration.sources import variable_of
 from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_p2p.errors import DaemonError
 
@@ -46,9 +47,14 @@ class RemoteInstallation:
         self._home = PurePosixPath(connection.facts.home)
         name = f"greedw-{connection.facts.hostname}" if shares_home else "greedw"
         self.directory: Final = self._home / ".local" / "lib" / name / "environment"
-        state_options = ["--state-dir", f"{self._home}/.local/share/{name}"] if shares_home else []
+        state_dir = f"{self._home}/.local/share/{name}"
+        state_options = ["--state-dir", state_dir] if shares_home else []
         self.greedw: Final = [str(self.directory / "bin" / "greedw"), *state_options]
         """The command that runs greedw for the host's node."""
+
+        prefix = ["env", f"{variable_of('state-dir')}={state_dir}"] if shares_home else []
+        self.show_settings: Final = [*prefix, self.greedw[0], "config", "show", "--json"]
+        """The command that prints that node's settings. It has no option for the directory."""
 
         self._shares_home = shares_home
         self._python = self.directory / "bin" / "python"
