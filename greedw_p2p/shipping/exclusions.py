@@ -4,8 +4,8 @@ The code that selects files decides what a run wants, and asks this module wheth
 
 1. Hidden entries, Python environments and credentials go only if ``--with`` names that very path.
    An empty hidden file is a marker, and some hidden names are parts of outputs and data sets.
-2. The paths in ``.greedwignore`` go if ``--with`` covers them. They also go, with a note, if greedw
-   sees a script or a rank use them, because the result would differ otherwise.
+2. The paths in ``.greedwignore`` and ``greedw-runs`` go only if ``--with`` covers them. If greedw
+   sees a script or a rank use one, that is an error, because the result would differ.
 3. ``credentials.py`` finds the signs of a credential in a file, and the file's place decides which
    of them count:
 
@@ -26,12 +26,12 @@ from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from typing import Final
 
-from greedw_p2p.program_errors import format_names
+from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.shipping import credentials
 from greedw_p2p.shipping.credentials import CredentialCheck, Evidence
 from greedw_p2p.shipping.file_access import REPOSITORIES
 from greedw_p2p.shipping.file_layout import is_below, is_within
-from greedw_p2p.shipping.ignore_rules import IGNORE_FILE, IgnoredPaths
+from greedw_p2p.shipping.ignore_rules import IGNORE_FILE, RESULTS_DIRECTORY, IgnoredPaths
 
 ROOT_MARKERS: Final = (".project-root", ".here", "pyproject.toml", "setup.py", "setup.cfg")
 GENERATED_SUFFIXES: Final = ("__pycache__", ".egg-info", ".dist-info")
@@ -181,9 +181,27 @@ def with_options(paths: Iterable[str]) -> str:
     return " ".join(f"--with {shlex.quote(path)}" for path in paths)
 
 
-def used_ignored_note(paths: Sequence[str]) -> str:
-    """Return the note on ignored files that leave the machine because the run uses them."""
-    return f"sent despite {IGNORE_FILE}, because the run uses them: {format_names(paths)}"
+class IgnoredUseError(ProgramError):
+    """A run uses ignored files, so other machines cannot take part."""
+
+    def __init__(self, paths: Sequence[str]) -> None:
+        """``paths`` are as the user would type them."""
+        is_result = all(RESULTS_DIRECTORY in path.split(os.sep) for path in paths)
+        rule = f"{RESULTS_DIRECTORY} is" if is_result else f"the paths in {IGNORE_FILE} are"
+        super().__init__(
+            f"the run uses {format_names(paths)}, but {rule} not sent to other machines",
+            hint=f"To allow that: {with_options(_covering(paths))}",
+        )
+
+
+def _covering(paths: Sequence[str]) -> Sequence[str]:
+    """Return a few paths themselves, and the common directories of many."""
+    if len(paths) <= _ADVISED_MAX:
+        return paths
+    groups: dict[str, list[str]] = {}
+    for path in paths:
+        groups.setdefault(re.split(r"(?<=[^./])/", path)[0], []).append(path)
+    return list(map(os.path.commonpath, groups.values()))
 
 
 def reduced_data_warning(paths: Sequence[str], reason: Omission) -> str:

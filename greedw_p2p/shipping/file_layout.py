@@ -84,6 +84,9 @@ class FileLayout(Record, frozen=True):
     working: bytes = b""
     """For ranks: the absolute path of the working directory."""
 
+    given: tuple[bytes, ...] = ()
+    """For ranks: the absolute paths of ``--with``."""
+
     @classmethod
     def read(cls, directory: Path) -> Self:
         """Read the layout in a job's directory. Versions before 0.4.0 packed none.

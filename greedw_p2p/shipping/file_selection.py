@@ -10,9 +10,9 @@ Rules:
    with the same suffixes as the files that were read are sent.
 5. The run's outputs are not sent. Listing or naming a directory that the run wrote to does not send
    the directory, which probably holds the outputs of earlier runs.
-6. ``exclusions.py`` withholds hidden files, credentials, environments and ignored paths. An ignored
-   file counts as used if the run read or tested it, or if it is like the files that the run read in
-   a listed or sampled directory.
+6. ``exclusions.py`` withholds hidden files, credentials, environments and ignored paths. The use
+   of an ignored file is an error. It counts as used if the run read or tested it, or if it is like
+   the files that the run read in a listed or sampled directory.
 7. A path that the program spells out as an absolute path is not sent, because the program would
    not read the copy. This does not apply within a script's project (``script_files.py``).
 """
@@ -33,13 +33,13 @@ from greedw_p2p.shipping.bundle import DEPTH_MAX, NAME_BYTES_MAX, Bundle, is_val
 from greedw_p2p.shipping.credentials import CredentialCheck
 from greedw_p2p.shipping.exclusions import (
     GENERATED_SUFFIXES,
+    IgnoredUseError,
     Omission,
     PathExclusions,
     is_environment,
     is_hidden,
     is_hidden_or_generated,
     reduced_data_warning,
-    used_ignored_note,
     with_options,
 )
 from greedw_p2p.shipping.file_access import FileAccesses
@@ -111,7 +111,8 @@ def select_files(
         working: the directory of the user's shell, if it is not that of this process.
 
     Raises:
-        ProgramError: a path of ``extra`` cannot be sent, or there are too many files.
+        ProgramError: a path of ``extra`` cannot be sent, there are too many files, or the run
+            uses an ignored file.
     """
     words = [word for text in arguments for word in (text, *re.split("[=,]", text))]
     has_absolute = any(map(os.path.isabs, accesses.read | accesses.listed | accesses.tested))
@@ -190,6 +191,7 @@ class _Selector:
 
         self._given: set[str] = set()
         self._used_ignored: set[str] = set()
+        self._tested: set[str] = set()
         self._used: set[str] = set()
         """The files that the run has read or tested, and the directories in which it finds some."""
 
@@ -259,6 +261,10 @@ class _Selector:
         def unsent(names: set[str]) -> list[str]:
             return sorted(names - self._sizes.keys() - source.files.keys() - self._walked)
 
+        modules = (name for name in source.files if not is_below(name, self._given))
+        self._used_ignored.update(n for n in modules if self._exclusions.is_ignored(self._root + n))
+        if self._used_ignored:
+            raise IgnoredUseError(list(map(typed, sorted(self._used_ignored))))
         notes: list[str] = []
         for text, withheld in self._withheld.items():
             names = unsent(withheld)
@@ -267,10 +273,6 @@ class _Selector:
             if names:
                 first = with_options([typed(names[0])])
                 notes.append(text.format(names=format_names(names), first=first))
-        modules = (name for name in source.files if not is_below(name, self._given))
-        self._used_ignored.update(n for n in modules if self._exclusions.is_ignored(self._root + n))
-        if self._used_ignored:
-            notes.append(used_ignored_note(sorted(self._used_ignored)))
         warnings = tuple(
             reduced_data_warning(list(map(typed, names)), reason)
             for reason, lacking in self._lacking.items()
@@ -280,7 +282,9 @@ class _Selector:
 
     def _record_uses(self, read: set[str], sampled: set[str], listed: set[str]) -> None:
         """Record the evidence for ``_is_used``."""
-        seen = (listed | self._names(self._accesses.tested)) - self._names(self._accesses.named)
+        named = self._names(self._accesses.named)
+        self._tested = self._names(self._accesses.tested) - named
+        seen = (listed - named) | {n for n in self._tested if os.path.isfile(self._root + n)}
         self._used = {*read, *sampled, *seen, *map(os.path.dirname, sampled)}
         kinds = {(name.rpartition(os.sep)[0], _suffix(name)) for name in read | sampled}
         for directory, suffix in kinds:
@@ -397,18 +401,19 @@ class _Selector:
             is_ignored = not is_given and self._exclusions.is_ignored(spelled)
             if is_ignored and not self._is_used(name, top or name, is_directory=is_directory):
                 self._withhold(_IGNORED, name)
-                if is_directory and top:  # the listing of its parent stays the same
+                # The listing of its parent, and a test for it, stay the same.
+                if is_directory and (top or name in self._tested):
                     self._directories.add(name)
             elif is_directory:
                 self._add_directory(name, ancestors, top or name, is_given=is_given)
+            elif is_ignored:
+                self._used_ignored.add(name)
             elif may_be_secret or not self._exclusions.is_credential(
                 path, name, status, is_used=True
             ):
                 self._add_file(name, status.st_size)
                 if is_output:
                     self._modified.add(name)
-                if is_ignored:
-                    self._used_ignored.add(name)
             else:
                 self._withhold(PRIVATE_NOTE, name)
                 self._record_omission(name, Omission.CREDENTIAL)

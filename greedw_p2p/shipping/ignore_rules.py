@@ -18,6 +18,8 @@ from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.shipping.file_layout import is_below
 
 IGNORE_FILE: Final = ".greedwignore"
+RESULTS_DIRECTORY: Final = "greedw-runs"
+"""Has the logs and backups of whole runs, and counts as a line of every project's file."""
 
 _WINDOWS_SEPARATOR: Final = re.compile(r"\\(?![#!\[\] ])")
 _SPECIAL: Final = re.compile(r"[*?\[\]\\]")
@@ -102,6 +104,8 @@ class IgnoredPaths:
         else:
             return self._outside
         lines = _read_lines(directory)
+        if directory in self._projects:
+            lines.append(RESULTS_DIRECTORY)
         return (PatternList(directory, lines), *outer) if lines else outer
 
 

@@ -25,7 +25,7 @@ from greedw_p2p.shipping.bundle import Bundle, collect, is_valid_name, read_file
 from greedw_p2p.shipping.command_data import argument_parts
 from greedw_p2p.shipping.credentials import is_secret_module
 from greedw_p2p.shipping.distributions import Inventory
-from greedw_p2p.shipping.exclusions import PathExclusions, with_options
+from greedw_p2p.shipping.exclusions import IgnoredUseError, PathExclusions, with_options
 from greedw_p2p.shipping.file_access import REPOSITORIES, FileAccesses, is_library_path
 from greedw_p2p.shipping.file_layout import (
     CONFIGURATION_BYTES_MAX,
@@ -310,7 +310,8 @@ class _ScriptSelector:
             if file not in running:
                 running[file] = read_file(file, self._name(file))
         if main and main.suffix == ".py" and main.resolve().parent in self._use.search_path:
-            paths += (str(main.parent / name) for name in collect(main).files)
+            later = (str(main.parent / name) for name in collect(main).files)
+            paths += (path for path in later if not self._is_ignored(path))
         main_name = self._name(main) if main else ""
         files = {main_name: running[main]} if main else {}
         for path in paths:
@@ -322,6 +323,10 @@ class _ScriptSelector:
                 else:
                     files[name] = content
         return Bundle(main_name, files)
+
+    def _is_ignored(self, path: str) -> bool:
+        is_given = any(map(self._real(Path(path)).is_relative_to, self._extra_paths()))
+        return not is_given and self._exclusions.is_ignored(path)
 
     def _find_listed_inputs(self, absolute: AbsolutePaths) -> None:
         """Treat a listed directory as input if ``makedirs`` is the only sign of an output."""
@@ -346,8 +351,8 @@ class _ScriptSelector:
         try:
             sizes, directories = self._select_data(imported, set())
             large = absolute.too_large(sizes)
-        except ProgramError:  # there may be too many files; any other error is raised again
-            if not (large := absolute.names):
+        except ProgramError as error:  # there may be too many files; others are raised again
+            if isinstance(error, IgnoredUseError) or not (large := absolute.names):
                 raise
         if large:
             self._notes.clear()
@@ -367,7 +372,10 @@ class _ScriptSelector:
         sizes, directories = dict[str, int](), set[str]()
         places = decoded(self._layout.directories)
         given = self._extra_paths()
-        given += (self._real(Path(f)) for m in self._modules for f in m.files if f[-3:] != ".py")
+        compiled = [file for one in self._modules for file in one.files if file[-3:] != ".py"]
+        if ignored := list(filter(self._is_ignored, compiled)):
+            raise IgnoredUseError([os.path.relpath(one, self._use.working) for one in ignored])
+        given += (self._real(Path(file)) for file in compiled)
         spelled = [
             word for word in argument_parts(self._use.arguments) if word.startswith((os.sep, "~"))
         ]

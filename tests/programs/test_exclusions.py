@@ -18,7 +18,7 @@ from greedw_p2p.shipping import credentials, file_cache
 from greedw_p2p.shipping.bundle import Bundle
 from greedw_p2p.shipping.command_data import select_data
 from greedw_p2p.shipping.credentials import CredentialCheck
-from greedw_p2p.shipping.exclusions import PathExclusions
+from greedw_p2p.shipping.exclusions import IgnoredUseError, PathExclusions
 from greedw_p2p.shipping.file_access import FileAccesses
 from greedw_p2p.shipping.file_selection import select_files
 from greedw_p2p.shipping.script_files import ScriptUse, select_script_files
@@ -221,36 +221,66 @@ def test_ignored_files_stay_unless_with_covers_them(select):
     assert select().files == select(named=["interviews"]).files == names
     found = select(given=["interviews"])
     assert found.files == names | ignored
-    assert "despite" not in found.notes
+
+
+def remedy_of(select, **uses):
+    """Return the paths of ``--with`` with which a refused selection succeeds, and its files."""
+    with pytest.raises(IgnoredUseError) as refusal:
+        select(**uses)
+    given = shlex.split(refusal.value.hint.partition(": ")[2])[1::2]
+    return given, select(given, **uses).files
 
 
 @pytest.mark.parametrize("select", [program, script])
 @pytest.mark.parametrize("use", ["read", "tested"])
-def test_used_file_is_sent_with_a_note_although_it_is_ignored(select, use):
-    create({".greedwignore": "data/", "data/a.csv": "", "data/b.csv": ""})
-    found = select(**{use: ["data/a.csv"]})
-    assert found.files == {"data/a.csv"}
-    assert found.notes == "sent despite .greedwignore, because the run uses them: data/a.csv"
+@pytest.mark.parametrize("name", ["data/a b.csv", "greedw-runs/a/files/a.csv"])
+def test_use_of_an_ignored_file_is_refused_until_with_names_it(select, use, name):
+    create({".greedwignore": "data/", name: "", "data/b.csv": ""})
+    assert remedy_of(select, **{use: [name]}) == ([name], {name})
 
 
 @pytest.mark.parametrize("select", [program, script])
-def test_ignored_data_set_is_sent_as_far_as_the_run_samples_it(select):
-    names = create(samples("data/{}/picture.png", ""))
-    create({".greedwignore": "data", "data/patients.csv": ""})
+@pytest.mark.parametrize("count", [5, 50])
+def test_remedy_for_an_ignored_data_set_covers_the_samples_that_are_not_read_yet(select, count):
+    names = create(samples("data/{}/picture.png", "", count))
+    create({".greedwignore": "data"})
     read = sorted(names)[:3]
-    found = select(listed=["data"], read=read, sampled=read)
-    assert found.files == names
-    assert ".greedwignore lists them: data/patients.csv. To send one: --with data/" in found.notes
+    assert remedy_of(select, listed=["data"], read=read, sampled=read)[1] == names
 
 
 @pytest.mark.parametrize("select", [program, script])
-def test_listed_directory_sends_only_the_ignored_files_that_are_like_the_used_ones(select):
+def test_listed_directory_needs_only_the_ignored_files_that_are_like_the_used_ones(select):
     names = create(samples("data/{}.png", ""))
     create({".greedwignore": "4.png\nraw/\n*.csv", "data/raw/0.png": "", "data/names.csv": ""})
-    found = select(listed=["data"], read=["data/0.png"])
-    assert found.files == names
-    assert "uses them: data/4.png" in found.notes
-    assert "lists them: data/names.csv, data/raw." in found.notes
+    assert remedy_of(select, listed=["data"], read=["data/0.png"]) == (["data/4.png"], names)
+
+
+@pytest.mark.parametrize("select", [program, script])
+def test_ignored_output_directory_is_no_obstacle(select):
+    create({".greedwignore": "out/", "out/old.pt": "", "out/new.log": ""})
+    assert select(tested=["out"]).files == set()
+    assert select(named=["out"], listed=["out"], written=["out/new.log"]).files == set()
+
+
+def test_ignored_module_is_refused_only_once_the_script_has_imported_it(project):
+    create({".greedwignore": "own.py", "own.py": "", "train.py": "def later():\n    import own"})
+
+    def select(given=(), modules=()):
+        found = [(name, str(project / f"{name}.py")) for name in modules]
+        paths = project / "train.py", project, [project]
+        extra = list(map(Path, given))
+        use = ScriptUse(*paths, (), FileAccesses(), modules, extra, found_files=found)
+        return Selected(set(select_script_files(use).bundle.files))
+
+    assert select().files == {"train.py"}
+    assert remedy_of(select, modules=["own"]) == (["own.py"], {"train.py", "own.py"})
+
+
+@pytest.mark.parametrize("select", [whole, ranks, script])
+def test_results_of_whole_runs_stay_unless_with_names_them(select):
+    (name,) = create({"greedw-runs/a/files/config.yaml": "rate: 1"})
+    assert select().files == select(named=[name]).files == set()
+    assert select(given=[name]).files == {name}
 
 
 @pytest.mark.parametrize("select", [whole, ranks])

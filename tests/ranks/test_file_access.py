@@ -1,6 +1,7 @@
 """The ranks share only what the run uses or creates, and a withheld file has a remedy."""
 
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -236,18 +237,32 @@ def test_libraries_and_credentials_stay_on_their_own_machine(run, user, homes):
 
 
 @pytest.mark.slow
-def test_ignored_directory_is_listed_in_full_and_only_read_files_are_sent(run):
+def test_ignored_file_is_listed_but_ends_the_run_unless_with_covers_it(run):
     write(".greedwignore", "interviews/")
-    write("interviews/a.csv", "read")
-    write("interviews/b.csv", "unread")
+    write("interviews/first/a.csv", "private")
     source = """
-        barrier(os.listdir("interviews"))
-        assert read("interviews/a.csv") == "read"
-        assert not rank or __import__("posix").listdir("interviews") == ["a.csv"]
+        barrier(os.listdir("interviews/first"))
+        assert bool(error_of(read, "interviews/first/a.csv")) == rank * int(sys.argv[1])
+        barrier()
     """
-    assert run(source, "train.py", "interviews").notes == [
-        "sent despite .greedwignore, because the run uses them: interviews/a.csv"
-    ]
+    (failure,) = run(source, "train.py", "1", "interviews").messages
+    assert failure_text(failure).startswith("rank 1 cannot read")
+    assert re.search(r"--with interviews(?!/)", failure.text)
+    assert run(source, "train.py", "0", extra=(b"interviews",)).messages == []
+
+
+@pytest.mark.slow
+def test_ranks_read_the_runs_own_output_in_an_ignored_directory(run):
+    write(".greedwignore", "checkpoints/")
+    write("checkpoints/old.txt", "private")
+    source = """
+        if not rank:
+            with open("checkpoints/new.txt", "w") as file:
+                file.write("weights")
+        barrier()
+        assert read("checkpoints/new.txt") == "weights"
+    """
+    assert run(source).messages == []
 
 
 @pytest.mark.slow

@@ -55,6 +55,7 @@ from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.log.hand_over import LOADING_US, is_worth_loading, is_worthwhile
 from greedw_p2p.log.history import OwnSteps
 from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.shipping.exclusions import IgnoredUseError
 from greedw_p2p.shipping.hosted_scripts import script_machine
 from greedw_p2p.shipping.script_files import ScriptUse
 
@@ -349,8 +350,10 @@ class RemotePendingJob:
         except Exception as error:  # noqa: BLE001 - the script's loop reports it, and continues
             if draft.has_start_file and self._ended.is_set():  # ``close`` has removed that file
                 return
-            # The user can repair files while the script trains.
-            self.failure = ScriptFailure(describe(error), FailureKind.TEMPORARY, time.thread_time())
+            # The user can repair files while the script trains, but has chosen the ignored ones.
+            is_chosen = isinstance(error, IgnoredUseError)
+            kind = FailureKind.LASTING if is_chosen else FailureKind.TEMPORARY
+            self.failure = ScriptFailure(describe(error), kind, time.thread_time())
 
     def _tend_unless_down(self, draft: JobDraft, packed: PackedJob) -> None:
         try:

@@ -35,7 +35,6 @@ from greedw_p2p.shipping.file_layout import (
     is_within,
     replace_prefix,
 )
-from greedw_p2p.shipping.hosted_scripts import is_hosted, script_machine
 from greedw_p2p.shipping.package_listing import list_packages, third_party_imports
 from greedw_p2p.shipping.packages import PackageList
 from greedw_p2p.shipping.script_files import ScriptSelection, ScriptUse, select_script_files
@@ -94,9 +93,8 @@ def credentials_note(program: PackedProgram) -> str:
     """Return a note on this shell's credentials that the command reads, if there are any."""
     if not (names := withheld_credentials(program.launch)):
         return ""
-    source = f"greedwd on {script_machine()}" if is_hosted() else "this shell"
     return (
-        f"only rank 0 gets {format_names(names)} from {source}. To pass a credential to all "
+        f"only rank 0 gets {format_names(names)} from this shell. To pass a credential to all "
         f"ranks: --env {names[0]}"
     )
 
@@ -161,6 +159,7 @@ def _with_data(
         import_path=files.layout.import_path,
         shared=tuple(map(os.fsencode, sorted(shared))),
         working=os.fsencode(working),
+        given=tuple(map(os.fsencode, extra)),
     )
     return layout, sizes
 

@@ -10,7 +10,7 @@ empty or in a cache. That never applies to repositories, credentials and the set
 directory.
 
 ``exclusions.py`` decides what a credential is. A rank can list an ignored directory like any other.
-It gets an ignored file only by reading it, and the user is then told.
+It can read an ignored file only if ``--with`` covers it, or if the run has created its content.
 """
 
 import errno
@@ -18,7 +18,7 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import dropwhile
+from itertools import dropwhile, takewhile
 from os.path import basename, dirname
 from pathlib import Path
 from typing import Final
@@ -29,11 +29,11 @@ from greedw_p2p.interception.policy import Use
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.shipping.credentials import has_credential_path
 from greedw_p2p.shipping.exclusions import (
+    IgnoredUseError,
     Omission,
     PathExclusions,
     is_environment,
     is_hidden_or_generated,
-    used_ignored_note,
     with_options,
 )
 from greedw_p2p.shipping.file_access import REPOSITORIES
@@ -66,7 +66,7 @@ class Access:
         self._exclusions = PathExclusions(rule_directories(self._working))
         for directory in filter(os.path.isdir, self._given):
             self._exclusions.add_data(directory)
-        self._sent_ignored: set[str] = set()
+        self._extra = {one for path in layout.given for one in _spellings(os.fsdecode(path))}
         self._open_trees: set[str] = set()
         """The existing directories that accept new entries at any depth."""
 
@@ -218,23 +218,17 @@ class Access:
         if self._is_credential(path):
             raise self._private_error(path)
 
-    def record_transfer(self, path: str) -> None:
-        """Record that a rank gets a file's content; raises OSError."""
-        try:
-            if self._exclusions.is_ignored(path):
-                self._sent_ignored.add(path)
-        except ProgramError as error:
-            raise OSError(errno.EACCES, str(error)) from error
+    def check_transfer(self, path: str) -> None:
+        """Raise OSError if a file's content must stay on this machine."""
+        if (error := self._ignore_error(path)) is not None:
+            raise PrivatePathError(errno.EACCES, ". ".join(filter(None, (str(error), error.hint))))
 
     def is_withheld_data(self, path: str) -> bool:
-        """Return whether a file of a data set is visible, but counts as a credential."""
+        """Return whether a visible file is ignored, or is a data set's possible credential."""
+        if os.path.isfile(path) and self._ignore_error(path) is not None:
+            return True
         is_data = self._exclusions.reduces_data(path, self._name(path), Omission.CREDENTIAL)
         return is_data and os.path.isfile(path) and self._is_credential(path)
-
-    def notes(self) -> list[str]:
-        """Return a note on the ignored files that ranks have read, if there are any."""
-        paths = sorted(map(self._typed, self._sent_ignored))
-        return [used_ignored_note(paths)] if paths else []
 
     def check_write(self, path: str, *, may_be_hidden: bool = False) -> None:
         """Raise OSError unless ranks may create a path."""
@@ -267,6 +261,22 @@ class Access:
 
     def _accepts_entries(self, directory: str) -> bool:
         return directory in self._writable or is_below(directory, self._open_trees)
+
+    def _ignore_error(self, path: str) -> ProgramError | None:
+        spellings = *_spellings(path), os.path.realpath(path)
+        if self._has_new_content(spellings[-1]) or any(is_below(p, self._extra) for p in spellings):
+            return None
+        try:
+            if not self._exclusions.is_ignored(path):
+                return None
+            # A rank reads one sample at a time, and the remedy must cover all of them.
+            parents = takewhile(
+                lambda one: not is_within(self._working, one), _upward(dirname(path))
+            )
+            ignored = takewhile(lambda one: self._exclusions.is_ignored(one + os.sep), parents)
+            return IgnoredUseError([self._typed([path, *ignored][-1])])
+        except ProgramError as error:
+            return error
 
     def _is_credential(self, path: str) -> bool:
         """Judge a file and its target. An unreadable one counts too."""

@@ -118,7 +118,7 @@ class OriginServer:
             self._outputs.drop_equal_copies(path)
         self.problem = self._outputs.complete()
         self._outputs.mark_copies()
-        return [*self._outputs.notes(), *self._access.notes()]
+        return self._outputs.notes()
 
     def _serve(self, rank: int, request: Request) -> OriginReply:
         if isinstance(request, records.NextOrder):
@@ -198,7 +198,7 @@ class OriginServer:
         self._access.check_read(path)
         if self._batches.has(path):
             return OriginReply(is_pending=True)
-        self._access.record_transfer(path)
+        self._access.check_transfer(path)
         with open(newest(self._scratch, path), "rb", buffering=0) as file:
             status = os.fstat(file.fileno())
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
