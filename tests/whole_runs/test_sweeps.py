@@ -153,10 +153,10 @@ def test_last_output_is_masked_text_and_stays_out_of_a_bug_report(office, monkey
     monkeypatch.setenv("HF_TOKEN", "private-value")
     code = "print('<b>'.upper(), os.environ['HF_TOKEN'], flush=True); gate('go')"
     run = office.detach(code, "--env", "HF_TOKEN")
-    for daemon in (office.laptop, office.desk):
-        line = office.wait(lambda on=daemon: office.status(run, on).get("last_output"), "a line")
-        assert line.startswith("<B> ")
-        assert "private-value" not in line
+    line = office.wait(lambda: office.status(run).get("last_output"), "a line")
+    assert line.startswith("<B> ")
+    assert "private-value" not in line
+    assert office.status(run, office.desk)["last_output"] == ""
     office.reach("go")
     state_dir = office.laptop.state_dir
     page = DashboardPage(DashboardView(state_dir, ControlClient(state_dir, WAIT_S)))().decode()

@@ -16,6 +16,7 @@ from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import NodeIdField
 from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record, unpack
+from greedw_p2p.shipping.ignore_rules import RESULTS_DIRECTORY as RESULTS_DIRECTORY
 from greedw_p2p.shipping.manifest import FileContent, hash_file
 from greedw_p2p.shipping.start_variables import START_VARIABLES
 
@@ -23,7 +24,6 @@ COMMAND_FILE: Final = ".greedw-command"
 PATHS_FILE: Final = ".greedw-paths"
 """The main files of a run's two programs."""
 
-RESULTS_DIRECTORY: Final = "greedw-runs"
 """The directory in a project for the results that stay staged, and for replaced files."""
 
 RECOVERED: Final = b"/.greedw-recovered"

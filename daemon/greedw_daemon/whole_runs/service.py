@@ -88,11 +88,7 @@ class WholeRunService:
     def statuses(self) -> list[RunStatus]:
         """Describe this node's runs, and those on the connected hosts."""
         others = {
-            run.id: run
-            for node, host in self.hosts.items()
-            for run in hosted_statuses(
-                host, self._me, self._context.state_dir if node == self._me else None
-            )
+            run.id: run for host in self.hosts.values() for run in hosted_statuses(host, self._me)
         }
         for name in self._ended.keys() - self._sender.runs.keys():
             del self._ended[name]

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,7 +14,7 @@ from greedw_daemon.runs.status import (
     duration_text,
     idle_gpu_text,
 )
-from greedw_daemon.whole_runs.directories import HostedFiles, SentFiles
+from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_p2p.ids import NodeId
 from greedw_p2p.log.history import RunState
 from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts
@@ -97,10 +96,10 @@ def resubmission_advice(run: SentRun) -> str:
     return f"submit it again in its project: greedw run --on any {command}"
 
 
-def hosted_statuses(host: KnownHost, me: NodeId, state_dir: Path | None) -> Iterator[RunStatus]:
+def hosted_statuses(host: KnownHost, me: NodeId) -> Iterator[RunStatus]:
     """Describe the runs that a host has from other nodes than this one.
 
-    ``state_dir`` is None unless the host is this node.
+    Even the host shows none of their output, which can have any credential of their users.
     """
     for attempt in host.report.attempts:
         outcome = attempt.outcome
@@ -117,11 +116,7 @@ def hosted_statuses(host: KnownHost, me: NodeId, state_dir: Path | None) -> Iter
             details = replace(details, ahead=ahead)
             state = _HOSTED_STATES[attempt.phase]
             status = _status(attempt.order, state, waits_for, details, is_local=False)
-            status = replace(status, seconds=_seconds(attempt.started_s, attempt.ended_s))
-            if state_dir is not None and attempt.phase >= HostPhase.RUNNING:
-                outputs = HostedFiles.of(state_dir, attempt.id).outputs
-                status = replace(status, last_output=last_line(outputs, state))
-            yield status
+            yield replace(status, seconds=_seconds(attempt.started_s, attempt.ended_s))
 
 
 def gpu_status(host: KnownHost) -> GpuStatus:
