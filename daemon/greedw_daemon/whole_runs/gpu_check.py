@@ -23,7 +23,7 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.system.gpus import isolate_gpu, uses_gpu
-from greedw_daemon.worker.hosting.process import ProcessExit
+from greedw_daemon.worker.hosting.process import ProcessExit, inherited_variables
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.programs import gpu_probe
 from greedw_p2p.shipping.launch import LaunchSettings
@@ -98,7 +98,7 @@ class _Probe:
         try:
             self._process = subprocess.Popen(  # noqa: S603 - greedw's own script
                 [request.python, "-c", _RUN_SCRIPT, gpu_probe.__file__, *request.frameworks],
-                env=os.environ | variables,
+                env=inherited_variables() | variables,
                 stdin=subprocess.DEVNULL,
                 stdout=self._output,
                 stderr=self._output,
@@ -202,7 +202,7 @@ def _write_request(
     """Store the request for the supervisor; None if the run has no GPU or no framework."""
     request = None
     if frameworks and uses_gpu(resources.device, os.environ):
-        inherited = os.environ | isolate_gpu(resources.device, os.environ)[1]
+        inherited = inherited_variables() | isolate_gpu(resources.device, os.environ)[1]
         variables = _relevant(inherited) | _relevant(LaunchSettings.read(program).variables)
         request = _Request(os.fsencode(resources.interpreter), frameworks, variables)
     with suppress(OSError):  # the check never fails a run
