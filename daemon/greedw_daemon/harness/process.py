@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from greedw_daemon.configuration.run_variables import KEEP_ALL
 from greedw_daemon.configuration.secondary_role import SINGLE_NODE
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
 from greedw_daemon.control import calls
@@ -120,6 +121,7 @@ class DaemonProcess:
                 | _NO_CONFIG_FILE
                 | _ONE_THREAD
                 | SINGLE_NODE
+                | KEEP_ALL
                 | self.environment
                 | {"GREEDW_DIE_WITH_PARENT": str(os.getpid())},
                 # Use a separate process group, so that Ctrl-C reaches only the parent, which then
