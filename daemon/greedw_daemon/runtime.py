@@ -6,7 +6,7 @@ The components post events to the state machine and perform the effects that it 
 import asyncio
 import math
 import random
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -349,7 +349,7 @@ class NodeRuntime:
         if job is not None and self._node.save_status(job.spec.id).pending:
             saving.add(job.spec.id)
         job = None if self._node.ledger is None else self._node.ledger.running_job
-        is_excluded = job is not None and self.me.node in job.excluded_nodes
+        is_excluded = job is not None and job.excludes(self.me.node)
         self.script_results.update(None if is_excluded else job, saving=saving)
 
     def _live_progress(self) -> LiveProgress | None:
@@ -777,12 +777,12 @@ class NodeRuntime:
         config, me = ledger.config, self._node.me
         return config.is_quorum([m for m in config.ids if m == me or self._node.is_responding(m)])
 
-    def nodes_outside(self, named: Collection[NodeId]) -> tuple[NodeId, ...]:
-        """Return the known nodes, also absent ones, except some and their further GPUs."""
+    def with_further_gpus(self, named: Collection[NodeId]) -> tuple[NodeId, ...]:
+        """Return some nodes, and those of their machines' further GPUs, also absent ones."""
         known = KnownNodes(self._directory).with_members(self._node.known_members)
         prefixes = tuple(secondary_prefix(name) for node, name in known.items() if node in named)
-        others = (node for node, name in known.items() if not name.startswith(prefixes))
-        return tuple(sorted(set(others).difference(named)))
+        further = (node for node, name in known.items() if name.startswith(prefixes))
+        return tuple(sorted({*named, *further}))
 
     def runs_with_jobs(self) -> list[JobId]:
         """Return the runs that have a running or queued job."""
@@ -816,7 +816,7 @@ class NodeRuntime:
         """Send a work-stealing message."""
         self._send_content(to, message, b"")
 
-    def announce(self, message: JobExpected, without: Collection[str]) -> None:
+    def announce(self, message: JobExpected, without: Container[str]) -> None:
         """Announce a job submitted on this node to all peers except those in ``without``."""
         for member in self.mesh.members():
             if member.node not in without:

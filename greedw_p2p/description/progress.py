@@ -1,7 +1,7 @@
 """A job's progress, as each entry of the log records it."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from typing import Annotated, Self
 
@@ -134,6 +134,8 @@ class JobState(Record, frozen=True):
     """The diagnosis that belongs to ``reason``. Releases up to 0.5.0 stored none."""
 
     advice: ResumeAdvice | None = None
+    unnamed_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    """The members that ``spec.named_nodes`` lacks. Each config entry renews this list."""
 
     @property
     def diagnosis(self) -> Diagnosis:
@@ -145,13 +147,26 @@ class JobState(Record, frozen=True):
     @property
     def excluded_nodes(self) -> tuple[NodeId, ...]:
         """The nodes that never take part: those that the user excluded, and the unsuitable ones."""
-        return self.spec.excluded_nodes + self.unsuitable_nodes
+        return self.spec.excluded_nodes + self.unnamed_nodes + self.unsuitable_nodes
+
+    def excludes(self, node: NodeId) -> bool:
+        """Return whether a node never takes part. Unlike ``excluded_nodes``, it may be joining."""
+        return node in self.spec.exclusion or node in self.unsuitable_nodes
+
+    def with_members(self, members: Iterable[NodeId]) -> Self:
+        """Return the state for a config with these members."""
+        named = self.spec.named_nodes
+        if not named or self.phase is not JobPhase.RUNNING:
+            return self
+        known = *named, *self.spec.excluded_nodes
+        unnamed = tuple(sorted(node for node in members if node not in known))
+        return msgspec.structs.replace(self, unnamed_nodes=unnamed)
 
     def exclusion_cause(self, node: NodeId) -> str:
         """Return why one of ``excluded_nodes`` is left out."""
-        return (
-            "unsuitable device or other results" if node in self.unsuitable_nodes else "--without"
-        )
+        if node in self.unsuitable_nodes:
+            return "unsuitable device or other results"
+        return "--without" if node in self.spec.excluded_nodes else "--on does not name it"
 
     @classmethod
     def started(cls, spec: JobSpec, initial_state: StateDigestField) -> Self:

@@ -4,6 +4,7 @@ from typing import Annotated, Final, Self
 
 import msgspec
 
+from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.description.kinds import TEXT_CNN, is_benchmark
 from greedw_p2p.description.mode import ExecutionMode, PlanStyle, Reduction, Shares
 from greedw_p2p.description.optimizer_settings import ScheduleSettings
@@ -103,11 +104,19 @@ class JobSpec(Record, frozen=True):
     continued_run: JobIdField | None = None
     """The run whose script follows this job, unless this is the run's first job."""
 
+    named_nodes: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    """The nodes of ``--on``. Unless this is empty, all others are excluded, also later members."""
+
     def __post_init__(self) -> None:
         # A script's exact number of rounds needs a table, which decoding a message must not build.
         is_exact = self._script_rounds is None
         if self.first_round > (self.rounds if is_exact else self.epochs * self.rounds_per_epoch):
             raise ValueError("a job begins after its last round")
+
+    @property
+    def exclusion(self) -> Exclusion:
+        """The nodes that the user keeps out of the job."""
+        return Exclusion(self.excluded_nodes, self.named_nodes)
 
     # -- the mode -------------------------------------------------------------------------------
 

@@ -54,7 +54,7 @@ def _computes_on(
     if turn.spec.kind == SCRIPT_TURN:
         return False
     if turn.spec.kind != RESERVATION:
-        return member.node not in turn.spec.excluded_nodes
+        return member.node not in turn.spec.exclusion
     run = runs.get(turn.spec.id)
     machines = () if run is None or run.ranks is None else run.ranks.machines
     return not machines or member.name in machines

@@ -246,7 +246,7 @@ class Context:
     def job_excludes(self, node: NodeId) -> bool:
         """Return whether the running job excludes ``node``."""
         job = None if self.ledger is None else self.ledger.running_job
-        return job is not None and node in job.excluded_nodes
+        return job is not None and job.excludes(node)
 
     def is_minority_state(self, state: StateDigest) -> bool:
         """Return whether this node has no state digest and most peers contradict ``state``.

@@ -38,6 +38,7 @@ class ScriptCalled(Record, frozen=True):
     wants_worker: bool = False
     takes_turns: bool = False
     device_bytes: int = 0
+    named: tuple[NodeId, ...] = ()
 
 
 class HandOverRequested(Record, frozen=True):

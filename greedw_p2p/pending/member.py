@@ -225,7 +225,8 @@ class MemberJob:
         me = facts.me.node
         if (loaded := self._worker.loaded) is None or self._pause is None:
             return []
-        excluded = loaded.spec.excluded_nodes + self._message.refusers
+        by_user = loaded.spec.exclusion.among(member.node for member in facts.members)
+        excluded = by_user + self._message.refusers
         connected = {me, *(peer.node for peer in facts.peers)}.difference(excluded)
         nodes = [member.node for member in facts.members if member.node in connected]
         if facts.config is None or facts.view is None or me not in nodes:
@@ -240,6 +241,6 @@ class MemberJob:
         spec, _ = planned_job(spec, facts.view, facts.config, times, {}, me)
         self.phase = MemberPhase.STARTING
         left_out, late_nodes = split_refusers(
-            facts.config, spec.excluded_nodes, self._message.refusers, self._message.unsuitable
+            facts.config, by_user, self._message.refusers, self._message.unsuitable
         )
         return [fx.StartJob(self.run, spec, self._state, left_out, late_nodes)]

@@ -25,8 +25,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.errors import Cause
-from greedw_p2p.ids import JobId, MemberId
+from greedw_p2p.ids import JobId, MemberId, NodeId
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.log.hand_over import is_worthwhile, publication_us, transfer_us
 from greedw_p2p.log.history import RunState
@@ -102,7 +103,7 @@ class OriginJob:
 
     def __init__(self, job: JobId, call: ev.ScriptCalled, facts: Facts) -> None:
         self.run: Final = call.run
-        self.without: Final = call.excluded
+        self.without: Final = Exclusion(call.excluded, call.named)
         self.phase = OriginPhase.RESERVED
         self.status = OriginStatus()
         self.plan: JobPlan | None = None
@@ -141,7 +142,7 @@ class OriginJob:
                 self._enter(OriginPhase.ANNOUNCED, facts)
         elif self.phase is OriginPhase.ANNOUNCED and self._run_state(facts) is RunState.INTERRUPTED:
             self._enter(OriginPhase.ORPHANED, facts)
-        answers = Answers(self._reports, self._worker, self.without, facts)
+        answers = Answers(self._reports, self._worker, self._excluded(facts), facts)
         if isinstance(event, ev.Withdrawn | ev.StartEnded) or self._is_over(answers, facts):
             return effects + self._end(facts)
         if self.phase is OriginPhase.JOINING:
@@ -209,7 +210,10 @@ class OriginJob:
             return []
         self._enter(OriginPhase.STARTING, facts)
         left_out, late_refusers = split_refusers(
-            facts.config, (*self.without, *answers.busy), answers.refusers, answers.unsuitable
+            facts.config,
+            (*self._excluded(facts), *answers.busy),
+            answers.refusers,
+            answers.unsuitable,
         )
         loading = (member.node for member in answers.loading)
         dispensable = (node for node in self.plan.chosen.dispensable if node != facts.me.node)
@@ -285,6 +289,9 @@ class OriginJob:
             effects.append(fx.KeepImports())
         return effects
 
+    def _excluded(self, facts: Facts) -> tuple[NodeId, ...]:
+        return self.without.among(member.node for member in (*facts.members, *facts.peers))
+
     def _receivers(self, facts: Facts) -> list[MemberId]:
         return [peer.id for peer in facts.peers if peer.node not in self.without]
 
@@ -353,6 +360,6 @@ class OriginJob:
         interval_us = publication_us(sending_us, receivers, nbytes, expects_job=expects_job)
         if not answers.loaded or facts.now_us - self._publication.published_us <= interval_us:
             return False
-        absent = facts.me.node, *self.without, *answers.refusers
+        absent = facts.me.node, *self._excluded(facts), *answers.refusers
         members = (one.id for one in (*facts.members, *facts.peers) if one.node not in absent)
         return self._publication.permits_next(members, self._reports, facts.now_us)

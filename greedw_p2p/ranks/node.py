@@ -1,7 +1,7 @@
 """All rank state of one daemon. It outlives the node's incarnations, as the ranks do."""
 
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 from greedw_p2p.ids import JobId, NodeId
@@ -37,7 +37,7 @@ class RankNode:
         self,
         run: JobId,
         orders: Orders,
-        without: Collection[NodeId],
+        without: Container[NodeId],
         earlier: Sequence[RankStatus] = (),
     ) -> None:
         """Accept a local run. ``earlier`` are the runs of the same command, newest first."""

@@ -9,7 +9,7 @@ Rules:
    it would make nodes fetch the data and the packages that then get no rank.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 
 from greedw_p2p.ids import NodeId
 from greedw_p2p.log.history import DeviceLoad, RankStatus
@@ -24,7 +24,7 @@ class Placer:
         self,
         me: NodeId,
         options: RankOptions,
-        without: Collection[NodeId],
+        without: Container[NodeId],
         earlier: Sequence[RankStatus],
     ) -> None:
         self._me, self._options, self._without = me, options, without

@@ -218,7 +218,7 @@ class LivenessCheck:
 
 def _is_left_out(host: SimHost, job: JobState) -> bool:
     """Return whether the user has excluded a host from a job, or its device is unsuitable."""
-    return host.node_id in job.spec.excluded_nodes or job.spec.id in host.data.unsuitable_jobs
+    return host.node_id in job.spec.exclusion or job.spec.id in host.data.unsuitable_jobs
 
 
 def _has_abandoned(host: SimHost, job: JobId) -> bool:

@@ -138,9 +138,9 @@ class QueueOracle:
             if job.is_replicated and job not in before.queue:
                 nodes = [host.node_id for host in self._holders(job.spec.id)]
                 self._require(
-                    config_for_job(before.config, job.spec.excluded_nodes).is_quorum(
-                        m for m in before.config.ids if m.node in nodes
-                    ),
+                    config_for_job(
+                        before.config, job.spec.exclusion.among(before.config.nodes)
+                    ).is_quorum(m for m in before.config.ids if m.node in nodes),
                     f"{label} accepts {job.spec.id} before a quorum has its files",
                 )
 

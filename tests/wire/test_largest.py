@@ -90,6 +90,7 @@ SPEC = make_spec(
     0.0,
     COUNT,
     excluded_nodes=tuple(NODES),
+    named_nodes=tuple(NODES),
 )
 QUEUE = (QueuedJob(SPEC, StateDigest(b"s" * 16), NODES[0]),) * QUEUE_LENGTH_MAX
 

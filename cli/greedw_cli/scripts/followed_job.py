@@ -56,6 +56,7 @@ from greedw_p2p.adapters.user_process.script_errors import (
     RunStoppedError,
     suppressing_failures,
 )
+from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.description.old_failures import diagnose_old_reason
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import Cause, CheckpointError, DaemonError, Exit, StateDirError
@@ -664,7 +665,8 @@ class RemoteJob:
         present = {one.name for one in known.members if one not in absent}
         if self._options.get("together"):
             without = self._options.get("without") or ()
-            left_out = (one.name for one in known.members if one.id in without)
+            exclusion = Exclusion(tuple(without), self._options.get("named", ()))
+            left_out = (one.name for one in known.members if one.id in exclusion)
             self.notices.expected = present.difference(without, left_out)
         mode = job.mode if job is not None and job.state is JobStage.RUNNING else None
         self.pace.observe(known.name, present, mode)

@@ -345,6 +345,8 @@ class ExpectJob(Call[EmptyReply], frozen=True):
     may_wait: bool = True
     """Whether this machine's worker starts at once, in case the script waits for its job."""
 
+    named: tuple[NodeId, ...] = ()
+
 
 class OpenRankSocket(Call[EmptyReply], frozen=True):
     """Make the daemon listen for a run with ranks."""

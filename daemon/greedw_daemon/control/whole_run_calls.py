@@ -64,10 +64,10 @@ class ChooseTrainingHosts(Call[TrainingHostsReply], frozen=True):
 
 
 class HostedScriptReply(msgspec.Struct, frozen=True):
-    """A hosted script's own status if it has started before, and the nodes that it must not use."""
+    """A hosted script's own status if it has started before, and the nodes that it may use."""
 
     run: RunStatus | None
-    other_nodes: tuple[NodeId, ...]
+    nodes: tuple[NodeId, ...]
 
 
 class GetHostedScript(Call[HostedScriptReply], frozen=True):

@@ -9,7 +9,7 @@ Every announcement ends with a withdrawal, even after its repetitions have ended
 before the members have its job. The expiry is only for lost messages and for a daemon's exit.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Container
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -26,7 +26,7 @@ LIFETIME_US: Final = 6 * RENEWAL_US
 @dataclass(frozen=True, slots=True)
 class _Announcement:
     message: JobExpected
-    without: Collection[str]
+    without: Container[str]
     is_valid: Callable[[], bool]
     is_local: bool
     is_repeated: bool = True
@@ -37,7 +37,7 @@ class Announcer:
 
     def __init__(
         self,
-        send: Callable[[JobExpected, Collection[str]], None],
+        send: Callable[[JobExpected, Container[str]], None],
         load_here: Callable[[JobExpected], None],
     ) -> None:
         """``send`` delivers a message to all other nodes, except those in its second argument."""
@@ -48,7 +48,7 @@ class Announcer:
     def announce(
         self,
         message: JobExpected,
-        without: Collection[str],
+        without: Container[str],
         is_valid: Callable[[], bool] = lambda: True,
         *,
         is_local: bool = True,

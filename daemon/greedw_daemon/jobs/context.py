@@ -1,6 +1,6 @@
 """The interface through which a job uses the services of its node."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Protocol
 
@@ -59,7 +59,7 @@ class JobContext(Protocol):
         """Send a message to another participant of a round. Dropped if it is not connected."""
         ...
 
-    def announce(self, message: JobExpected, without: Collection[str]) -> None:
+    def announce(self, message: JobExpected, without: Container[str]) -> None:
         """Send a message to all peers except the nodes in ``without``."""
         ...
 

@@ -11,6 +11,7 @@ from greedw_daemon.jobs.local_sgd_request import (
     check_local_sgd_supported,
     check_round_size,
 )
+from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.description.kinds import (
     ADAM_LEARNING_RATE,
     ADAMW_WEIGHT_DECAY,
@@ -60,7 +61,7 @@ from greedw_p2p.description.tasks import (
 )
 from greedw_p2p.description.text_settings import TextSettings, TextUse
 from greedw_p2p.errors import DaemonError, Exit, JobError
-from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId
+from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId, NodeIdField
 from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 
@@ -120,6 +121,14 @@ class JobRequest(JobOptions, frozen=True):
     overlap_steps: int = 0
     fallback_noise: int = 0
     """These two are ignored. Commands up to release 0.4.0 may send them."""
+
+    named: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    """The value of ``JobSpec.named_nodes``."""
+
+    @property
+    def exclusion(self) -> Exclusion:
+        """The excluded nodes, once the daemon has resolved the names in ``without``."""
+        return Exclusion(tuple(map(NodeId, self.without)), self.named)
 
     @classmethod
     def parse(cls, arguments: dict[str, Any]) -> Self:
@@ -298,7 +307,8 @@ class JobRequest(JobOptions, frozen=True):
             evaluate_rounds=self.evaluate_rounds,
             target_accuracy=_or_default(self.target_accuracy, 0.0),
             payload_bytes=data_info.payload_bytes if self.program else 0,
-            excluded_nodes=tuple(NodeId(node) for node in self.without),
+            excluded_nodes=self.exclusion.listed,
+            named_nodes=self.named,
         )
         if self.steps is not None:
             spec = with_total_steps(spec, self.steps)

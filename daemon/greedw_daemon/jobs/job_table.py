@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Collection, Container
+from collections.abc import AsyncGenerator, Callable, Container
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -151,15 +151,15 @@ class JobTable:
             if request.is_repeated:
                 self._announcer.withdraw(request.run)
             job, run = (job, request.run) if request.is_repeated else (request.run, None)
-        excluded_nodes = request.without if isinstance(request, JobRequest) else ()
-        async with self._registered(job, request.kind, excluded_nodes) as loader:
+        exclusion = request.exclusion if isinstance(request, JobRequest) else ()
+        async with self._registered(job, request.kind, exclusion) as loader:
             if isinstance(request, JobRequest) and request.program:
                 programs, me = self._context.programs, self._context.me.node
                 request, data_dir = await programs.prepare_uploaded(request, job, me)
                 digest, options = ContentDigest(bytes.fromhex(request.program)), request.data_use()
                 assert isinstance(options, ProgramOptions), "the job has a program"
                 message = JobExpected(job, PROGRAM, None, digest, request.program_bytes, options)
-                self._announcer.announce(message, excluded_nodes)
+                self._announcer.announce(message, exclusion)
             data_info = await loader.probe_data(request.kind, data_dir, request.data_use())
             spec = msgspec.structs.replace(request.spec(job, data_info), continued_run=run)
             return spec, await loader.initialise(spec), data_info.lines
@@ -237,13 +237,13 @@ class JobTable:
         Raises:
             DaemonError: preparation failed; the job has been discarded.
         """
-        async with self._registered(spec.id, spec.kind, spec.excluded_nodes) as loader:
+        async with self._registered(spec.id, spec.kind, spec.exclusion) as loader:
             text = spec.text
             if spec.kind == PROGRAM:
                 await self._context.programs.ensure_stored(spec, self._context.me.node)
                 assert spec.program is not None, "ensure_stored has checked the program"
                 await self._context.programs.credentials.obtain(spec.program.digest)
-                self._announcer.announce(_announcement_of(spec), spec.excluded_nodes)
+                self._announcer.announce(_announcement_of(spec), spec.exclusion)
             if text is None:
                 await loader.start(spec.kind)
             else:
@@ -284,7 +284,7 @@ class JobTable:
         self,
         run: JobId,
         imports: ScriptImports,
-        without: Collection[str],
+        without: Container[str],
         is_alive: Callable[[], bool],
         *,
         is_local: bool,
@@ -589,14 +589,14 @@ class JobTable:
         return loader
 
     def _registered(
-        self, job: JobId, kind: str, excluded_nodes: Collection[str] = ()
+        self, job: JobId, kind: str, exclusion: Container[str] = ()
     ) -> contextlib.AbstractAsyncContextManager[ActiveJobLoader]:
         """Register and announce a job, and return the context in which a command prepares it."""
         loader = self._add(job, kind)
         loader.note_submitted()
         self._kinds[job] = kind
         self.submitted.append(job)
-        self._announcer.announce(JobExpected(job, kind), excluded_nodes)
+        self._announcer.announce(JobExpected(job, kind), exclusion)
         return self._preparing(loader)
 
     @contextlib.asynccontextmanager

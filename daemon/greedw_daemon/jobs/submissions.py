@@ -44,6 +44,7 @@ from greedw_daemon.runs.continuation import find_continuation
 from greedw_daemon.runs.registry import RunRegistry
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.system.clock import monotonic_us
+from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.mode import normalization_note
 from greedw_p2p.description.spec import JobSpec
@@ -109,6 +110,7 @@ class JobSubmitter:
         modules: Sequence[str],
         variables: Mapping[str, bytes],
         without: Sequence[str],
+        named: tuple[NodeId, ...],
         *,
         is_local: bool,
     ) -> None:
@@ -128,7 +130,7 @@ class JobSubmitter:
         # The submission reports a wrong name, and has no limits for the variables.
         with contextlib.suppress(DaemonError, msgspec.ValidationError):
             imports = msgspec.convert((modules, tuple(variables.items())), ScriptImports)
-            excluded = self.resolve_excluded(without) if without else ()
+            excluded = Exclusion(self.resolve_excluded(without) if without else (), named)
             self._jobs.announce_script(run, imports, excluded, is_alive, is_local=is_local)
 
     async def train(
@@ -148,7 +150,7 @@ class JobSubmitter:
     ) -> SubmissionReply:
         if isinstance(request, JobRequest):
             excluded = self.resolve_excluded(request.without)
-            members = self._count_participants(excluded)
+            members = self._count_participants(Exclusion(excluded, request.named))
             request = msgspec.structs.replace(request, without=excluded, members=max(members, 1))
             request.check_members(members)
         spec, state, description = await self._jobs.prepare(request)
@@ -232,7 +234,7 @@ class JobSubmitter:
         completed_rounds = self._history.completed_rounds(spec.resumed_from, self._node.records())
         warnings = resume_warnings(spec, request, damaged, completed_rounds)
         if request.local_steps is not None:
-            members = max(self._count_participants(spec.excluded_nodes), 1)
+            members = max(self._count_participants(spec.exclusion), 1)
             spec = with_resized_rounds(spec, request.local_steps, members)
         try:
             snapshot = await asyncio.to_thread(open_checkpoint, self._checkpoints, stored)
@@ -305,7 +307,7 @@ class JobSubmitter:
         jobs = ledger.running_job, *ledger.entry.queue
         return [job.spec.program.digest for job in jobs if job and job.spec.program]
 
-    def _count_participants(self, excluded: Collection[NodeId]) -> int:
+    def _count_participants(self, excluded: Exclusion) -> int:
         """Return the number of members that are alive and not excluded."""
         return sum(m.state == "alive" and m.id not in excluded for m in self._status().members)
 
@@ -441,7 +443,7 @@ def _notable_speedup(spec: JobSpec, chosen: ChosenMode) -> float | None:
 
 def _step_limit(spec: JobSpec, names: Mapping[NodeId, str]) -> StepLimit | None:
     parts = -(-spec.batch // spec.unit_samples)
-    machines = len(names.keys() - set(spec.excluded_nodes))
+    machines = sum(node not in spec.exclusion for node in names)
     if spec.script is None or spec.mode.local is not None or parts >= machines:
         return None
     size = spec.script.batch_size

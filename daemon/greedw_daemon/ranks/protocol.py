@@ -140,6 +140,9 @@ class Submit(_Message, frozen=True):
     earlier: tuple[bytes, ...] = ()
     """The packed ``RankStatus`` of the command's earlier runs, newest first."""
 
+    named: tuple[str, ...] = ()
+    """The ids of the only nodes that may get ranks; empty for all."""
+
 
 class StopRank(_Message, frozen=True):
     """Asks the supervisor to end rank 0."""

@@ -60,6 +60,7 @@ class RunCalls:
             call.modules,
             call.variables,
             call.without,
+            call.named,
             is_local=call.may_wait,
         )
         return EmptyReply()

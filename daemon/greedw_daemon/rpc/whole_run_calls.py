@@ -10,6 +10,7 @@ from greedw_daemon.control import whole_run_calls as calls
 from greedw_daemon.control.call import CallRoute, EmptyReply
 from greedw_daemon.whole_runs.status import is_idle
 from greedw_daemon.whole_runs.training_hosts import check_machines, check_ranked, forbidden_host
+from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.errors import DaemonError, Exit, PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts, allowed_hosts
@@ -69,10 +70,11 @@ class WholeRunCalls:
         hosts, names = runtime.whole_runs.hosts, _node_names(runtime)
         choice = HostChoice(without=runtime.nodes_named(call.without) if call.without else ())
         nodes = tuple(_named_host(one, names, hosts, choice) for one in call.machines)
-        excluded = tuple(sorted({*choice.without, *runtime.nodes_outside(nodes)}))
+        excluded = tuple(sorted(choice.without))
+        exclusion = Exclusion(excluded, runtime.with_further_gpus(nodes))
         named = [hosts[node] for node in nodes]
         check_machines(named)
-        usable = [name for node, name in names.items() if node not in excluded]
+        usable = [name for node, name in names.items() if node not in exclusion]
         check_ranked(call.ranked, named[0].name, usable)
         first = calls.HostsReply(runtime.member.name, HostChoice(nodes[0]), (_listed(named[0]),))
         return calls.TrainingHostsReply(first, tuple(one.name for one in named), nodes, excluded)
@@ -82,7 +84,7 @@ class WholeRunCalls:
         await runtime.runs.refresh()
         scripts = runtime.runs.statuses(runtime.status().jobs)
         run = next((one for one in scripts if one.id == call.run), None)
-        return calls.HostedScriptReply(run, runtime.nodes_outside(call.nodes))
+        return calls.HostedScriptReply(run, runtime.with_further_gpus(call.nodes))
 
     async def _runtime_knowing(self, names: Sequence[str]) -> "NodeRuntime":
         for _ in range(_POLLS_MAX):

@@ -140,6 +140,7 @@ class Proposals:
         if change.tie_breaker is not None:
             config = config.with_tie_breaker(change.tie_breaker)
         job = ledger.job if change.job is None else change.job
+        job = None if job is None else job.with_members(config.nodes)
         config = self._with_job_quorum(config, job)
         starts_job = (
             job is not None and ledger.running_job is None and job.phase is JobPhase.RUNNING

@@ -15,7 +15,7 @@ def log_job_start(context: Context, spec: JobSpec, config: Config) -> None:
         "job started",
         job=spec.id,
         rounds=spec.rounds,
-        members=sum(node not in spec.excluded_nodes for node in config.nodes),
+        members=sum(node not in spec.exclusion for node in config.nodes),
     )
 
 

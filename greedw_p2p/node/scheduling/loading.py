@@ -108,7 +108,7 @@ class JobLoading:
         if job is None:
             return
         if request.job not in self._loads:
-            if context.me.node in job.spec.excluded_nodes:
+            if context.me.node in job.spec.exclusion:
                 return
             if not job.is_immediate and not self._can_load_copy(leader, request.job):
                 return
@@ -164,7 +164,7 @@ class JobLoading:
     def _answer(self, load: _Load) -> None:
         """Send a refusal or the readiness, or first change to the leader's mode."""
         out, request = self._context.out, load.request
-        is_excluded = self._context.me.node in load.spec.excluded_nodes
+        is_excluded = self._context.me.node in load.spec.exclusion
         if load.leader is None or request is None or is_excluded:
             return
         if load.refusal:

@@ -94,7 +94,7 @@ class Preparation:
         cut_off = split_by_reach(context, origin)[1] if self.job.is_immediate else ()
         direct = tuple(member for member in able if member not in cut_off)
         self._ask(direct, self.job.origin)
-        if origin.node in self.job.spec.excluded_nodes:
+        if origin.node in self.job.spec.exclusion:
             context.out.send(origin, self.request(self.job.origin))
         # All members reach the leader, so it relays the initial state. If the job excludes the
         # leader, another member does.
@@ -159,7 +159,7 @@ class Preparation:
         """Return why the job cannot start; empty if it may still start."""
         context, config, spec = self._context, self._ledger.config, self.job.spec
         refusals, unanswered = self._refusals, self._unanswered()
-        excluded = spec.excluded_nodes + self.job.unsuitable_nodes
+        excluded = spec.exclusion.among(config.nodes) + self.job.unsuitable_nodes
         if error := exclusion_error(config, excluded, context.name_of):
             return error
         if self._tolerates_refusals():
@@ -195,17 +195,20 @@ class Preparation:
         job = self.job
         busy = self._installations.busy_members(job.spec.id)
         late = [member for member in busy if member.node in job.late_nodes]
-        excluded = job.spec.excluded_nodes + self._refusals.unsuitable_nodes
-        config = config_without_busy(self._ledger.config, excluded, late)
+        config = config_without_busy(self._ledger.config, self._excluded(), late)
         return config.is_quorum(filter(self._context.peers.is_reachable, ready))
 
     def _tolerates_refusals(self) -> bool:
         job = self.job
         return not job.is_immediate or self._refusals.are_tolerated(self.origin, job.late_nodes)
 
+    def _excluded(self) -> tuple[NodeId, ...]:
+        by_user = self.job.spec.exclusion.among(self._ledger.config.nodes)
+        return by_user + self._refusals.unsuitable_nodes
+
     def _able(self) -> tuple[MemberId, ...]:
         """Return the members that are not excluded and have not refused the job."""
-        excluded = self.job.spec.excluded_nodes + self._refusals.unsuitable_nodes
+        excluded = self._excluded()
         members, refused = self._ledger.config.ids, self._refusals.reasons
         return tuple(m for m in members if m.node not in excluded and m not in refused)
 

@@ -177,5 +177,5 @@ class QueueChanges:
 
     def _able(self, job: QueuedJob, ledger: Ledger) -> list[MemberId]:
         """Return the members that are not excluded and have not refused the job."""
-        excluded, refused = job.spec.excluded_nodes, self._refusals.get(job.spec.id, Refusals())
+        excluded, refused = job.spec.exclusion, self._refusals.get(job.spec.id, Refusals())
         return [m for m in ledger.config.ids if m.node not in excluded and m not in refused.reasons]

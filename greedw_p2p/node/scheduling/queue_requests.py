@@ -178,10 +178,11 @@ class QueueRequests:
         context, config = self._context, self._context.config
         if config is None or not context.can_serve_requests:
             return False
-        return config_for_job(config, request.job.spec.excluded_nodes).is_quorum(
+        excluded = request.job.spec.exclusion.among(config.nodes)
+        return config_for_job(config, excluded).is_quorum(
             member
             for member in config.ids
-            if member.node not in request.job.spec.excluded_nodes
+            if member.node not in excluded
             and (context.peers.is_reachable(member) or reachable_through(context, member.node))
         )
 
@@ -191,11 +192,12 @@ class QueueRequests:
         ledger, ahead = context.ledger, self.job_ahead(spec.id)
         if ledger is None or request.is_storing:
             return
+        excluded = spec.exclusion.among(ledger.config.nodes)
         if ahead and not request.event.may_queue:
             self.withdraw(spec.id, RequestFault.BUSY, ahead)
         elif ahead and len(ledger.entry.queue) >= QUEUE_LENGTH_MAX:
             self.withdraw(spec.id, RequestFault.BUSY, QUEUE_FULL, Diagnosis(Cause.QUEUE_FULL))
-        elif error := exclusion_error(ledger.config, spec.excluded_nodes, context.name_of):
+        elif error := exclusion_error(ledger.config, excluded, context.name_of):
             self.withdraw(spec.id, RequestFault.USAGE, error)
         elif ahead and job.is_immediate:
             # The queue has changed since any earlier request, so the leader ignores that one.
@@ -243,7 +245,7 @@ def _forecast_mode(context: Context, job: QueuedJob, own: StepTime) -> ChosenMod
     times = {
         member.node: StepTime(*(us * relative.get(member.node, slowest) // own_ns for us in own_us))
         for member in ledger.config.ids
-        if member.node not in spec.excluded_nodes and context.peers.is_reachable(member)
+        if member.node not in spec.exclusion and context.peers.is_reachable(member)
     }
     if not times:
         return None

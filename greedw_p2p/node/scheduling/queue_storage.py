@@ -92,7 +92,7 @@ class QueueStorage:
         context, ledger = self._context, self._context.ledger
         for job in () if ledger is None else stored_jobs(ledger.waiting_jobs):
             copy = self._copies[job.spec.id]
-            if copy.is_stored or context.me.node in job.spec.excluded_nodes:
+            if copy.is_stored or context.me.node in job.spec.exclusion:
                 continue
             if copy.refusal and not job.is_replicated and context.leader is not None:
                 context.out.send(context.leader, copy.refusal)

@@ -88,7 +88,7 @@ class Refusals:
 
     def config_for(self, config: Config, spec: JobSpec) -> Config:
         """Return the config in which the job would run."""
-        return config_for_job(config, spec.excluded_nodes + self.unsuitable_nodes)
+        return config_for_job(config, spec.exclusion.among(config.nodes) + self.unsuitable_nodes)
 
     def are_tolerated(self, origin: MemberId, late_nodes: Collection[NodeId]) -> bool:
         """Return whether each refusal only leaves its member out, and is not the submitter's.
@@ -137,9 +137,9 @@ class Refusals:
 
     def _unsuitable_hint(self, context: Context, spec: JobSpec) -> str:
         """Return what to do if too few members are suitable; otherwise empty."""
-        config, without = context.config, {*spec.excluded_nodes, *self.unsuitable_nodes}
-        if config is None or not self.unsuitable_nodes:
+        if (config := context.config) is None or not self.unsuitable_nodes:
             return ""
+        without = {*spec.exclusion.among(config.nodes), *self.unsuitable_nodes}
         if self.diagnosis.cause is Cause.NOT_ADMITTED:
             return f"\n{ADMISSION_HINT}"
         if without.issuperset(config.nodes):
@@ -168,8 +168,10 @@ def _exclusion_hint(
     """Return a hint to train without the refusing members, if the job allows that."""
     config = context.config
     supports_exclusion = spec.kind in {*training_kinds(), PROGRAM} and origin not in refused
-    without = {*spec.excluded_nodes, *(member.node for member in refused)}
-    if config is None or not supports_exclusion or exclusion_error(config, without, str):
+    if config is None or not supports_exclusion:
+        return ""
+    without = {*spec.exclusion.among(config.nodes), *(member.node for member in refused)}
+    if exclusion_error(config, without, str):
         return ""
     names = sorted(context.name_of(member.node) for member in refused)
     pronoun = "it" if len(names) == 1 else "them"

@@ -352,7 +352,7 @@ class JobSubmission:
             self._started_job = job.spec.id
             if any((queued.spec.id, queued.origin) == (job.spec.id, me) for queued in queue):
                 self._context.submitted_job = job.spec.id
-            if me in job.excluded_nodes:
+            if job.excludes(me):
                 self._loading.unload(job.spec.id)
                 self._context.loaded_device = None
             if not self._loading.has_initial_state(job):

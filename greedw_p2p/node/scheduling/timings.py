@@ -151,7 +151,7 @@ def unpublished_timings(context: Context, config: Config) -> tuple[RoundReport, 
     participants = view.active_nodes if view.solo_trainer is None else (context.me.node,)
     reports: list[RoundReport] = []
     for node, (timing, percent) in sorted(offers.items()):
-        if node in job.excluded_nodes:
+        if job.excludes(node):
             continue
         if timing is not None and timing.job == job.spec.id and timing.is_usable:
             is_newer = timing.index is not None and timing.index >= ledger.measured_at(node)

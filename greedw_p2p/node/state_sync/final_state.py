@@ -208,7 +208,7 @@ class FinalStateTransfer:
     def _needs_final_state(self, job: JobState) -> bool:
         """Return whether this node should have the final state of an ended job."""
         context, spec = self._context, job.spec
-        if context.me.node in job.excluded_nodes:
+        if job.excludes(context.me.node):
             return spec.id == context.submitted_job and spec.run is None and saves_final_state(job)
         if spec.id == context.lost_job:
             return False

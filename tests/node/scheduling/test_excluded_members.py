@@ -1,12 +1,16 @@
 """Members excluded from a job never load it, but still vote on other entries."""
 
 import pytest
+from msgspec.structs import replace
 
-from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.node import events
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.ids import ContentDigest, JobId, LineageId
+from greedw_p2p.node import effects, events
 from greedw_p2p.node.status import NodeState
 from greedw_p2p.testing.cluster import INITIAL_STATE, SimCluster
+from greedw_p2p.testing.host import SimHost
 from greedw_p2p.wire.messages import RequestFault
+from tests.support.node.job_queue import status_of
 from tests.support.specs import make_spec
 
 SECOND_US = 1_000_000
@@ -143,3 +147,55 @@ def test_restarted_excluded_member_waits_for_job_to_end_and_reports_why() -> Non
     cluster.run_until(lambda: cluster.status(3).state is NodeState.MEMBER, within_us=90 * SECOND_US)
     assert cluster.job_state(0) == "finished"
     assert not any(note.event == "worker failed" for note in cluster.hosts[3].notes)
+
+
+def with_late_hosts(seed: int) -> tuple[SimCluster, JobSpec]:
+    """Return two members and three further hosts, and a job that names the members."""
+    cluster = SimCluster(5, seed)
+    cluster.found()
+    cluster.run_for(SECOND_US)
+    cluster.join(1)
+    cluster.run_until(lambda: cluster.are_members(0, 1), within_us=60 * SECOND_US)
+    for host in cluster.hosts:
+        host.unit_us = SECOND_US // 10
+    named = tuple(sorted(host.node_id for host in cluster.hosts[:2]))
+    fields = {"data_dir": "", "data_digest": ContentDigest(b"data"), "samples": 64, "held_out": 8}
+    spec = make_spec(id=JOB, kind="mnist-2nn", epochs=10, batch=16, **fields)
+    return cluster, replace(spec, named_nodes=named)
+
+
+@pytest.mark.slow_variants
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("phase", ["running", "queued"])
+def test_job_on_named_nodes_never_reaches_later_members(phase: str, seed: int) -> None:
+    cluster, spec = with_late_hosts(seed)
+    ahead = cluster.submit(0, epochs=10_000) if phase == "queued" else None
+    cluster.run_for(5 * SECOND_US * bool(ahead))
+    cluster.hosts[0].load_for_submission(spec, INITIAL_STATE)
+    cluster.hosts[0].deliver(events.SubmitJob(REQUEST, spec, INITIAL_STATE, may_queue=True))
+    cluster.run_until(lambda: status_of(cluster, 0, JOB).state == phase, within_us=60 * SECOND_US)
+    reached: list[effects.Effect] = []
+    observe = cluster.observe
+
+    def record(host: SimHost, effect: effects.Effect, lineage: LineageId) -> None:
+        is_transfer = isinstance(effect, effects.LoadJob | effects.StoreJob)
+        if is_transfer and host in cluster.hosts[2:] and JOB in repr(effect):
+            reached.append(effect)
+        observe(host, effect, lineage)
+
+    cluster.observe = record  # type: ignore[method-assign]
+    for number in (2, 3, 4):  # they are a majority, which the job must not need
+        cluster.join(number)
+    cluster.run_for(20 * SECOND_US)
+    assert status_of(cluster, 4, JOB).state == phase
+    if ahead:
+        assert cluster.are_members(*range(5))
+        cluster.stop_job(0, ahead)
+    cluster.run_until(
+        lambda: status_of(cluster, 0, JOB).state == "finished", within_us=600 * SECOND_US
+    )
+    cluster.run_until(lambda: cluster.are_members(*range(5)), within_us=60 * SECOND_US)
+    cluster.run_for(5 * SECOND_US)
+
+    assert reached == []
+    assert sorted(status_of(cluster, 0, JOB).digests) == ["host-0", "host-1"]

@@ -89,8 +89,7 @@ class _HostedTraining:
         if not self._record.survives_failures:
             self._wait_for_quorum()
         reply = self._client.send(GetHostedScript(self._record.id, self._hosting.nodes))
-        excluded = tuple(sorted({*self._hosting.excluded, *reply.other_nodes}))
-        record = replace(self._record, hosting=replace(self._hosting, excluded=excluded))
+        record = replace(self._record, hosting=replace(self._hosting, nodes=reply.nodes))
         earlier = self._script()
         if earlier is not None and reply.run is not None and not earlier.is_closed():
             return earlier, self._continue(earlier, record, reply.run)

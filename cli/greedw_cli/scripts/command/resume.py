@@ -325,7 +325,7 @@ def continue_training(
     try:
         return submit(client, SubmitResume(replace(request, run=run.id), may_queue))
     except DaemonError as error:
-        # A hosted script excludes the machines that --on does not name, and may stay alone too.
+        # A hosted script repeats the exclusions of its submission, and may stay alone too.
         is_placed = bool(request.without) and not (directory and directory.read().hosting)
         if directory and not is_placed and _continues_alone(directory, known, error):
             return SubmissionReply(run.job or run.id)

@@ -209,6 +209,7 @@ class TrainingCall:
             expected_bytes(recipe),
             steps_done=settings.first_step,
             replaces=replaces,
+            named=record.named,
             takes_turns=DEVICE_TURN.is_claimed,
             device=DEVICE_TURN.identity,
             device_bytes=sum(one.numel() * one.element_size() for one in sized if not one.is_cpu),

@@ -223,7 +223,8 @@ class _Supervisor:
         may_wait = record.needs_early_worker(processors())
         client = ControlClient(self._directory.state_dir, _EXPECT_TIMEOUT_S, starting_s=0)
         with contextlib.suppress(GreedwError, OSError, UnicodeError):  # the job only starts later
-            client.send(calls.ExpectJob(record.id, self._imports, variables, without, may_wait))
+            imports = self._imports, variables
+            client.send(calls.ExpectJob(record.id, *imports, without, may_wait, record.named))
 
     def _report_unhooked(self) -> None:
         """Warn of a process that has loaded PyTorch without the hook, and could train unnoticed."""

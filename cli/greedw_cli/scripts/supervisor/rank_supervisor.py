@@ -215,7 +215,8 @@ class _RankSupervisor:
         counts = options.ranks, options.ranks_min, options.restarts_max
         daemon = Connection(os.fsencode(state_dir))
         placement = without, options.counts, _earlier_runs(self._directory, record)
-        daemon.send(protocol.Submit(record.id, digest, *counts, options.is_fastest, *placement))
+        wishes = *counts, options.is_fastest, *placement
+        daemon.send(protocol.Submit(record.id, digest, *wishes, named=record.named))
         return daemon, program
 
     def _receive(self, daemon: Connection) -> protocol.LocalMessage:

@@ -96,7 +96,7 @@ class PendingJobs:
             if services.me.node in excluded or lacks_place:
                 return PendingStatus(services.me.name, must_wait=True)
         else:
-            excluded = origin.without
+            excluded = origin.without.listed
         call = ev.ScriptCalled(
             update.run,
             excluded,
@@ -109,6 +109,7 @@ class PendingJobs:
             wants_worker=update.wants_worker,
             takes_turns=update.takes_turns,
             device_bytes=update.device_bytes,
+            named=update.named,
         )
         self._post(update.job, call)
         origin = self._node.origin(update.job)

@@ -6,7 +6,7 @@ import msgspec
 
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_p2p.errors import Cause
-from greedw_p2p.ids import Counter, JobIdField
+from greedw_p2p.ids import Counter, JobIdField, NodeId
 from greedw_p2p.pending.events import SavedState as SavedState
 
 
@@ -26,6 +26,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
         device_bytes: the size of the weights that each turn moves between the GPU and the host.
         steps_left: the script's remaining steps; 0 if they are unknown.
         device: the identity of the script's GPU; empty for the CPU.
+        named: the value of ``JobSpec.named_nodes``.
     """
 
     job: JobIdField
@@ -43,6 +44,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
     device_bytes: Counter = 0
     steps_left: Counter = 0
     device: str = ""
+    named: tuple[NodeId, ...] = ()
 
 
 class Forecast(msgspec.Struct, frozen=True):

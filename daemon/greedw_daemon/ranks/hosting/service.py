@@ -17,6 +17,7 @@ from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.gpus import uses_gpu
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.process import ProcessExit
+from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.log.history import RankStatus
@@ -248,7 +249,8 @@ class RankService:
 
     async def _serve_supervisor(self, client: Client, request: protocol.Submit) -> None:
         run, program, context = JobId(request.run), ContentDigest(request.program), self._context
-        if self._me in (without := context.nodes_named(request.without)):
+        without = Exclusion(context.nodes_named(request.without), tuple(map(NodeId, request.named)))
+        if self._me in without:
             raise DaemonError(
                 "--without names this machine, but rank 0 runs here",
                 hint="start the run on a machine that takes part",
