@@ -33,12 +33,13 @@ SCRIPTS = (
     " stored/test_stored_hand_over.py whole_runs/test_*training*.py whole_runs/test_device_owner.py"
 )
 RANKS = (
-    "ranks runs/test_run_contract.py stored/test_stored_ranks.py"
+    "ranks runs/test_run_contract.py runs/test_privacy.py runs/test_late_members.py"
+    " stored/test_stored_ranks.py"
     " whole_runs/test_shared_training.py whole_runs/test_device_owner.py"
 )
 WHOLE_RUNS = (
     "whole_runs environments runs/test_run_contract.py stored/test_stored_whole_runs.py"
-    " shell/test_upgrades.py"
+    " shell/test_upgrades.py runs/test_privacy.py"
 )
 SETUP = "upgrading shell/test_up*.py shell/test_ssh_setup.py"
 RESULTS = "stored runs shell/test_resume.py shell/test_*checkpoints.py shell/test_*results.py"
