@@ -14,13 +14,13 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from greedw_daemon.configuration.run_variables import KEEP_ALL
 from greedw_daemon.configuration.secondary_role import SINGLE_NODE
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
 from greedw_daemon.control import calls
 from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.client import STARTING_S, ControlClient
 from greedw_daemon.system import proc_files
+from greedw_daemon.worker.hosting.run_variables import KEEP_ALL
 from greedw_p2p.errors import DaemonError, Exit
 
 CALL_TIMEOUT_S: Final = 10.0
