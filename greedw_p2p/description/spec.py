@@ -118,6 +118,13 @@ class JobSpec(Record, frozen=True):
         """The nodes that the user keeps out of the job."""
         return Exclusion(self.excluded_nodes, self.named_nodes)
 
+    def with_exclusion(self, exclusion: Exclusion) -> Self:
+        """Return the spec with another exclusion. To bound messages, no node is in both lists."""
+        listed, named = exclusion.listed, exclusion.named
+        if remaining := tuple(node for node in named if node not in listed):
+            listed, named = tuple(node for node in listed if node in named), remaining
+        return msgspec.structs.replace(self, excluded_nodes=listed, named_nodes=named)
+
     # -- the mode -------------------------------------------------------------------------------
 
     def with_mode(self, **changes: object) -> Self:

@@ -55,6 +55,7 @@ WIRE_FORMAT = {
             "variables": {"A": "/w=="},
             "without": [],
             "may_wait": False,
+            "named": [],
         },
         "",
     ),
@@ -88,6 +89,7 @@ WIRE_FORMAT = {
                 "device_bytes": 4,
                 "steps_left": 5,
                 "device": "GPU-1",
+                "named": (),
             }
         },
         "has_turn must_wait transfer_us refusal forecast has_worker wants_state has_started",

@@ -52,8 +52,9 @@ def assert_stays_off_the_attic(office, run):
     done = office.greedw("run", "--attach", run)
     assert done.code == 0, done
     state_dir = office.cluster.daemons["attic"].state_dir
-    kinds = "programs", "data", "checkpoints", "scripts"
-    assert [path for kind in kinds for path in state_dir.glob(f"{kind}/*")] == []
+    # The losses are part of the log, which every member has.
+    patterns = "programs/*", "data/*", "checkpoints/*", "**/*.safetensors"
+    assert [path for pattern in patterns for path in state_dir.glob(pattern)] == []
 
 
 @pytest.mark.parametrize("options", [(), ("--together",)], ids=["pending", "together"])

@@ -13,8 +13,8 @@ from greedw_cli.diagnosis import bugreport
 from greedw_cli.diagnosis.bugreport import collect
 from greedw_cli.web.command import DashboardPage
 from greedw_cli.web.view import DashboardView
-from greedw_daemon.configuration.run_variables import KEEP_ALL
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.worker.hosting.run_variables import KEEP_ALL
 from tests.whole_runs.conftest import WAIT_S, formed, office, office_of  # noqa: F401
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -148,7 +148,7 @@ def test_run_has_no_variable_of_the_shell_that_started_a_daemon(office, kind):  
 
 
 @pytest.mark.parametrize("path", ["interviews/answers.csv", "greedw-runs/a/files/answers.csv"])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "ranks"])
 def test_ignored_file_that_a_run_reads_is_sent_only_with_the_remedy(office, kind, path):  # noqa: F811
     answer = secrets.token_hex(4)
     Path(path).parent.mkdir(parents=True)
@@ -165,6 +165,15 @@ def test_ignored_file_that_a_run_reads_is_sent_only_with_the_remedy(office, kind
     done = submit(office, kind, body, *shlex.split(remedy[0].replace("PATH", path)))
     assert done.code == 0, done
     assert places(files_of(office.cluster.daemons["shed"]), answer) == []
+
+
+def test_ranks_on_one_disk_read_an_ignored_file_in_place(office):  # noqa: F811
+    """``tests/ranks/test_file_access.py`` has the refusal for a rank on another disk."""
+    Path("answers.csv").write_text(answer := secrets.token_hex(4))
+    Path(".greedwignore").write_text("*.csv\n")
+    done = submit(office, "ranks", "assert len(open('answers.csv').read()) == 8")
+    assert done.code == 0, done
+    assert places(files_of(office.desk), answer) == []
 
 
 def test_script_that_reads_an_ignored_file_trains_alone(office):  # noqa: F811

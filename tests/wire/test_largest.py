@@ -89,8 +89,8 @@ SPEC = make_spec(
     1.0,
     0.0,
     COUNT,
-    excluded_nodes=tuple(NODES),
-    named_nodes=tuple(NODES),
+    excluded_nodes=tuple(NODES[::2]),
+    named_nodes=tuple(NODES[1::2]),
 )
 QUEUE = (QueuedJob(SPEC, StateDigest(b"s" * 16), NODES[0]),) * QUEUE_LENGTH_MAX
 

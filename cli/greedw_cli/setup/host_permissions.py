@@ -14,13 +14,13 @@ from greedw_daemon.configuration.sources import DEFAULT
 from greedw_p2p.errors import DaemonError
 
 
-class Permissions(NamedTuple):
+class PermissionChoice(NamedTuple):
     """Whether members may run programs and install packages; None without a choice."""
 
     programs: bool | None = None
     packages: bool | None = None
 
-    def options(self, stored: "Permissions") -> list[str]:
+    def options(self, stored: "PermissionChoice") -> list[str]:
         """Return the options of ``greedw up`` on a host, for these choices of the command."""
         programs = stored.programs is not False if self.programs is None else self.programs
         packages = self.packages
@@ -44,7 +44,7 @@ class _Settings(msgspec.Struct, frozen=True):
         return None if setting.origin == DEFAULT else setting.value == allowed
 
 
-async def stored_permissions(installation: RemoteInstallation) -> Permissions:
+async def stored_permissions(installation: RemoteInstallation) -> PermissionChoice:
     """Return the earlier choices on a host that has this build; raises DaemonError."""
     result = await installation.connection.run(*installation.show_settings)
     try:
@@ -52,4 +52,4 @@ async def stored_permissions(installation: RemoteInstallation) -> Permissions:
     except msgspec.DecodeError as error:
         raise DaemonError(f"cannot read the settings of the host: {error}") from error
     programs = shown.choice(SETTING, ProgramPolicy.MEMBERS)
-    return Permissions(programs, shown.choice(PACKAGES_SETTING, "true"))
+    return PermissionChoice(programs, shown.choice(PACKAGES_SETTING, "true"))

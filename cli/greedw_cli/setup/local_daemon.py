@@ -15,11 +15,11 @@ from greedw_cli.machine.shutdown import shut_down
 from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import START_TIMEOUT_S, WaitingClient
 from greedw_daemon.cluster.state_dir import StateDir
-from greedw_daemon.configuration.run_variables import KEEP_ALL, daemon_variables
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
 from greedw_daemon.control import calls
 from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_daemon.system.proc_files import stderr_of
+from greedw_daemon.worker.hosting.run_variables import KEEP_ALL, daemon_variables
 from greedw_p2p.errors import DaemonError, Exit, StateDirInUseError
 from greedw_p2p.node.status import NodeStatus
 

@@ -26,7 +26,6 @@ from greedw_cli.setup.user_service import UserService
 from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster.state_dir import read_cluster
 from greedw_daemon.configuration.last_start import ADDRESS
-from greedw_daemon.configuration.run_variables import daemon_variables
 from greedw_daemon.configuration.settings import Settings, collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import DEFAULT
 from greedw_daemon.control import calls
@@ -35,6 +34,7 @@ from greedw_daemon.network.addresses import address_for_peers, missing_address, 
 from greedw_daemon.system.gpus import GPUS_VARIABLE, visible_gpus
 from greedw_daemon.system.proc_files import arguments_of, environment_of
 from greedw_daemon.upgrading.installation import installed_build
+from greedw_daemon.worker.hosting.run_variables import daemon_variables
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState

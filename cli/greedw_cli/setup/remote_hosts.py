@@ -16,7 +16,7 @@ from greedw_cli.cluster.questions import can_ask, confirm
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.setup.build_wheel import own_wheel
-from greedw_cli.setup.host_permissions import Permissions, stored_permissions
+from greedw_cli.setup.host_permissions import PermissionChoice, stored_permissions
 from greedw_cli.setup.local_daemon import create_token
 from greedw_cli.setup.remote_installation import RemoteInstallation
 from greedw_cli.setup.ssh_connection import PromptNeededError, SshConnection
@@ -84,7 +84,7 @@ def set_up_hosts(
         async def set_up(installation: RemoteInstallation) -> str:
             await installer.install(installation)
             stored = await stored_permissions(installation)
-            options = Permissions(programs, packages).options(stored)
+            options = PermissionChoice(programs, packages).options(stored)
             node = nodes[installation.connection.host] = await _join(
                 installation, directory, options
             )

@@ -307,9 +307,7 @@ class JobRequest(JobOptions, frozen=True):
             evaluate_rounds=self.evaluate_rounds,
             target_accuracy=_or_default(self.target_accuracy, 0.0),
             payload_bytes=data_info.payload_bytes if self.program else 0,
-            excluded_nodes=self.exclusion.listed,
-            named_nodes=self.named,
-        )
+        ).with_exclusion(self.exclusion)
         if self.steps is not None:
             spec = with_total_steps(spec, self.steps)
         if spec.text is not None:

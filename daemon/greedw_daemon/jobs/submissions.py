@@ -268,9 +268,8 @@ class JobSubmitter:
 
     def _with_exclusions(self, spec: JobSpec, request: ResumeRequest) -> JobSpec:
         before = () if request.all_members else spec.excluded_nodes
-        return msgspec.structs.replace(
-            spec, excluded_nodes=self.resolve_excluded(request.without, before)
-        )
+        listed = self.resolve_excluded(request.without, before)
+        return spec.with_exclusion(Exclusion(listed, spec.named_nodes))
 
     def output_after(self, job: str, after: int) -> dict[str, Any]:
         """Return the output of a job's program on this machine after line number ``after``."""

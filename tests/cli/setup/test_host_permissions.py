@@ -2,7 +2,7 @@
 
 import pytest
 
-from greedw_cli.setup.host_permissions import Permissions
+from greedw_cli.setup.host_permissions import PermissionChoice
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ from greedw_cli.setup.host_permissions import Permissions
     ],
 )
 def test_options_keep_a_stored_refusal_unless_the_command_lifts_it(given, stored, options):
-    assert Permissions(*given).options(Permissions(*stored)) == options.split()
+    assert PermissionChoice(*given).options(PermissionChoice(*stored)) == options.split()

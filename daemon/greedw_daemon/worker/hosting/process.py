@@ -12,9 +12,9 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 import greedw_p2p
-from greedw_daemon.configuration.run_variables import run_variables
 from greedw_daemon.system.gpus import isolate_gpu
 from greedw_daemon.upgrading.installation import DISTRIBUTION
+from greedw_daemon.worker.hosting.run_variables import run_variables
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.program_errors import install_command

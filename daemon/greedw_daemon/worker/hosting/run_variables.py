@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from greedw_daemon.configuration.sources import JOIN_VARIABLE
 from greedw_p2p.shipping.launch import is_secret_variable
 
 KEEP_ALL: Final = {"_GREEDW_KEEP_VARIABLES": "1"}
@@ -37,6 +36,7 @@ _PROXY: Final = re.compile(r"(HTTPS?|ALL|NO)_PROXY", re.IGNORECASE)
 _DAEMON_ONLY: Final = re.compile(r"UV_\w+|NO_COLOR|SLURM_JOB_ID")
 """The installer needs the password of a private index."""
 
+_INVITATION: Final = "GREEDW_JOIN"
 _SEARCH_PATH: Final = "PYTHONPATH"
 _INSTALLED: Final = (".dist-info", "greedw_p2p")
 
@@ -56,7 +56,7 @@ def daemon_variables(shell: Mapping[str, str]) -> dict[str, str]:
     """Return those of a shell's variables with which ``greedw up`` starts a daemon."""
     own = {name: value for name, value in shell.items() if _DAEMON_ONLY.fullmatch(name)}
     kept = run_variables(shell) | own
-    kept.pop(JOIN_VARIABLE, None)
+    kept.pop(_INVITATION, None)
     return kept
 
 
@@ -64,7 +64,7 @@ def _describes_machine(name: str, value: str) -> bool:
     if _PROXY.fullmatch(name):
         return True
     is_cache = _CACHE.fullmatch(name) and value.startswith((os.sep, "~"))
-    is_listed = bool(is_cache or _MACHINE.fullmatch(name)) and name != JOIN_VARIABLE
+    is_listed = bool(is_cache or _MACHINE.fullmatch(name)) and name != _INVITATION
     return is_listed and not is_secret_variable(name, value)
 
 

@@ -2,7 +2,7 @@
 
 import os
 
-from greedw_daemon.configuration.run_variables import KEEP_ALL, daemon_variables, run_variables
+from greedw_daemon.worker.hosting.run_variables import KEEP_ALL, daemon_variables, run_variables
 
 MACHINE = {
     "HOME": "/home/ada",
