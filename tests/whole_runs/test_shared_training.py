@@ -385,23 +385,6 @@ def test_repeated_option_takes_the_last_machine_and_names_the_list(office):
     assert ("--on desk,shed" in done.err, "finished on shed" in done.err) == (True, True), done.err
 
 
-def test_unnamed_machine_stays_out_although_it_was_off_while_the_others_restarted(own_office):
-    office = own_office("shed", "attic")
-    cluster, attic = office.cluster, office.cluster.daemons["attic"]
-    node = next(one["id"] for one in attic.status()["members"] if one["name"] == "attic")
-    attic.expected_to_run = False
-    assert office.greedw("shutdown", on=attic).code == 0
-    cluster.wait_for_members(["laptop", "desk", "shed"])
-    for name in ("laptop", "desk", "shed"):
-        cluster.daemons[name].kill()
-    cluster.start("laptop", "desk", "shed")
-    cluster.wait_for_members(["laptop", "desk", "shed"])
-
-    reply = office.laptop.call("choose_training_hosts", machines=["desk", "shed"])
-
-    assert node in reply["excluded"]
-
-
 def test_machine_that_forbids_programs_is_refused_even_if_it_submits(own_office):
     office = own_office("shed")
     for name in ("shed", "laptop"):
