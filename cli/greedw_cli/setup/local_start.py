@@ -34,6 +34,7 @@ from greedw_daemon.network.addresses import address_for_peers, missing_address, 
 from greedw_daemon.system.gpus import GPUS_VARIABLE, visible_gpus
 from greedw_daemon.system.proc_files import arguments_of, environment_of
 from greedw_daemon.upgrading.installation import installed_build
+from greedw_daemon.worker.hosting.run_variables import daemon_variables
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import NodeState
@@ -145,7 +146,8 @@ def _keep(directory: Path, status: DaemonStatus) -> RunningDaemon:
 def _launch_of(pid: int) -> tuple[list[str], dict[str, str]]:
     """Return a daemon's command and environment."""
     try:
-        return arguments_of(pid, "surrogateescape"), environment_of(pid, "surrogateescape")
+        variables = daemon_variables(environment_of(pid, "surrogateescape"))
+        return arguments_of(pid, "surrogateescape"), variables
     except OSError as error:
         raise DaemonError(
             f"process {pid} cannot be inspected: {error.strerror}",

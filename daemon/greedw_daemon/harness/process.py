@@ -20,6 +20,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.client import STARTING_S, ControlClient
 from greedw_daemon.system import proc_files
+from greedw_daemon.worker.hosting.run_variables import KEEP_ALL
 from greedw_p2p.errors import DaemonError, Exit
 
 CALL_TIMEOUT_S: Final = 10.0
@@ -120,6 +121,7 @@ class DaemonProcess:
                 | _NO_CONFIG_FILE
                 | _ONE_THREAD
                 | SINGLE_NODE
+                | KEEP_ALL
                 | self.environment
                 | {"GREEDW_DIE_WITH_PARENT": str(os.getpid())},
                 # Use a separate process group, so that Ctrl-C reaches only the parent, which then

@@ -16,6 +16,7 @@ from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import Counter, JobIdField, NodeIdField
 from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record, unpack
+from greedw_p2p.shipping.ignore_rules import RESULTS_DIRECTORY as RESULTS_DIRECTORY
 from greedw_p2p.shipping.manifest import FileContent, hash_file
 from greedw_p2p.shipping.start_variables import START_VARIABLES
 
@@ -25,9 +26,6 @@ PATHS_FILE: Final = ".greedw-paths"
 
 LISTINGS_FILE: Final = ".greedw-listings"
 """The order of each directory in a project's program, as ``startup/sitecustomize.py`` reads it."""
-
-RESULTS_DIRECTORY: Final = "greedw-runs"
-"""The directory in a project for the results that stay staged, and for replaced files."""
 
 RECOVERED: Final = b"/.greedw-recovered"
 """The directory among a run's results for the files that a run on another device has written."""
