@@ -62,7 +62,7 @@ class ResultCollector:
         self._paths = PathTranslator(os.fsdecode(self._root), command)
         self._home = HomeDirectory(os.fsdecode(self._root), command)
         self._submitted = starting_files(files, project).by_path()
-        self._inputs = UsedPathSearch(files, command, self._root) if command.earlier else None
+        self._inputs = UsedPathSearch(files, command, self._root) if command.is_watched else None
         self._copies: list[bytes] = []
         """The files with their submitted content that no later run can reuse."""
 

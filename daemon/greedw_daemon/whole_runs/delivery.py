@@ -19,6 +19,7 @@ from greedw_daemon.whole_runs.delivery_records import CreatedPaths, read_missing
 from greedw_daemon.whole_runs.directories import SentFiles, read_submission
 from greedw_daemon.whole_runs.expected_files import with_changes
 from greedw_daemon.whole_runs.fetched_results import FetchedResults, find_project
+from greedw_daemon.whole_runs.missed_inputs import find_missed_inputs
 from greedw_daemon.whole_runs.order_check import read_verdict
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, WholeCommand, sync_paths
 from greedw_daemon.whole_runs.receipt import Receipt
@@ -104,6 +105,8 @@ def _plan(fetched: FetchedResults, earlier: Sequence[SentFiles], submitted_s: in
     plan = DeliveryPlanner(fetched, created, submitted_s, missing).plan()
     if read_verdict(fetched.files).problem:
         return replace(plan, groups=(), appends=())
+    if missed := find_missed_inputs(fetched, submitted_s):
+        return replace(plan, groups=(), appends=(), missed=tuple(missed))
     created.add([c.new for c in plan.changes if c.old.kind is PathKind.ABSENT], fetched.path_of)
     return plan
 

@@ -84,6 +84,7 @@ class DeliveryPlan(Record, frozen=True):
         failures: the error for each path that cannot be staged or moved.
         foreign: the paths that were neither sent nor named.
         project: the directory for which the plan was made.
+        missed: the result of ``find_missed_inputs``. With any, all results stay staged.
     """
 
     groups: tuple[tuple[PathChange, ...], ...]
@@ -97,6 +98,7 @@ class DeliveryPlan(Record, frozen=True):
     appends: tuple[AppendedRows, ...] = ()
     foreign: tuple[bytes, ...] = ()
     project: bytes = b""
+    missed: tuple[bytes, ...] = ()
 
     @property
     def changes(self) -> list[PathChange]:
@@ -175,7 +177,8 @@ class DeliveryPlanner:
         self._activity = fetched.files.activity
         self._local = LocalFiles(lambda _: self._activity.progress("comparing them with yours"))
         self._names = CommandNames(fetched.words, fetched.working)
-        self._source = CommandSource(fetched.words, fetched.submitted.states, fetched.appended)
+        appended = set(map(os.fsdecode, fetched.inputs.appended))
+        self._source = CommandSource(fetched.words, fetched.submitted.states, appended)
         self._protected = ProtectedPaths(fetched, self._source, created)
         sent = (self._submitted[one] for one in fetched.places if one in self._submitted)
         directories = (one.name for one in sent if one.kind is PathKind.DIRECTORY)

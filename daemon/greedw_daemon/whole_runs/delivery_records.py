@@ -41,7 +41,7 @@ def read_missing(files: SentFiles) -> MissingResults:
 
 def write_missing(files: SentFiles, missing: MissingResults) -> None:
     """Store the record, before the attempt's receipt."""
-    if missing.paths:
+    if missing.paths or missing.error:
         write_file(files.path / _MISSING, pack(missing))
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState, WholeCommand
@@ -27,7 +27,7 @@ class FetchedResults:
         attempts: the results of all attempts in one directory, the current one last.
         original: the project's path at the submission.
         listed_as: the host's name for each result that has another one here.
-        appended: as in ``RunInputs``.
+        inputs: those of the current attempt.
     """
 
     files: SentFiles
@@ -39,7 +39,7 @@ class FetchedResults:
     submitted: PathList
     attempts: Sequence[PathList]
     listed_as: Mapping[bytes, bytes]
-    appended: Collection[str] = ()
+    inputs: RunInputs
 
     @classmethod
     def of(
@@ -57,12 +57,12 @@ class FetchedResults:
         working = os.fsdecode(_moved(command.working, moves))
         words = [os.fsdecode(_moved(word, moves)) for word in command.words]
         names = {_moved(one.path, moves): one.path for one in attempts[-1].states if moves}
-        inputs = RunInputs.decode(attempts[-1].history.inputs)
-        appended = {os.fsdecode(_moved(path, moves)) for path in inputs.appended}
+        uses = astuple(RunInputs.decode(attempts[-1].history.inputs))
+        inputs = RunInputs(*(tuple(_moved(path, moves) for path in paths) for paths in uses))
         submitted, *attempts = (_moved_list(one, moves) for one in (submitted, *attempts))
         tops = set(places.values())
         return cls(
-            files, project, original, working, words, tops, submitted, attempts, names, appended
+            files, project, original, working, words, tops, submitted, attempts, names, inputs
         )
 
     @property

@@ -52,6 +52,10 @@ class HomeDirectory:
         tools = {name: os.path.join(self._own, one) for name, one in _TOOL_DIRECTORIES.items()}
         return {**tools, **given, "HOME": self._root + self._home}
 
+    def has_own(self, name: str) -> bool:
+        """Return whether a path that the source names leads to an entry of the host."""
+        return name in self._named and os.path.exists(self._own_path(name))
+
     def link_own_entries(self) -> None:
         """Add the links, after the copy is complete; raises OSError."""
         for name in self._named:

@@ -1,4 +1,4 @@
-"""Finds the inputs of a command that was submitted while other runs of its project were open.
+"""Finds the inputs of a command, for ``order_check`` and ``missed_inputs``.
 
 There are three sources:
 
@@ -21,6 +21,7 @@ from typing import Final
 
 from greedw_daemon.store.project_copies import Version, version_of
 from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.result_kinds import is_text_table
 from greedw_daemon.whole_runs.run_inputs import PathUse, RunInputs
@@ -76,7 +77,10 @@ class UsedPathSearch:
             }
         uses[PathUse.APPENDED] -= uses[PathUse.WRITTEN]
         kinds = PathUse.READ, PathUse.EXAMINED, PathUse.LISTED, PathUse.PATTERN, PathUse.APPENDED
-        return RunInputs(*(self._in_places(uses[use]) for use in kinds))
+        read, examined, listed, patterns, appended = (self._in_places(uses[use]) for use in kinds)
+        home = HomeDirectory(os.fsdecode(self._root), self._command)
+        unsent = tuple(one for one in self._command.unsent if not home.has_own(os.fsdecode(one)))
+        return RunInputs(read, examined, listed, patterns, appended, unsent)
 
     def _logged_uses(self) -> Iterator[tuple[PathUse, bytes]]:
         with suppress(FileNotFoundError):  # the command has not started

@@ -211,6 +211,7 @@ class WholeCommand(Record, frozen=True):
         has_input: whether the command would have had an input, which the run does not get.
         earlier: as in ``SentRun``.
         inherits: as in ``Submission``.
+        unsent: the user's hidden or outside paths that the source names, and that are not sent.
     """
 
     project: bytes
@@ -237,6 +238,12 @@ class WholeCommand(Record, frozen=True):
     has_input: bool = False
     earlier: tuple[JobIdField, ...] = ()
     inherits: bool = False
+    unsent: tuple[bytes, ...] = ()
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether the origin needs the command's ``RunInputs``."""
+        return bool(self.earlier or self.unsent)
 
     @property
     def prefixes(self) -> tuple[bytes, ...]:

@@ -18,6 +18,7 @@ from greedw_daemon.whole_runs.result_kinds import is_log, is_logger_link
 from greedw_daemon.whole_runs.staging import StagingArea
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import format_names
+from greedw_p2p.shipping.exclusions import with_options
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.project_files import is_general_directory
 from greedw_p2p.sizes import format_size
@@ -112,12 +113,26 @@ class Receipt:
         plan = self._plan
         paths = {*self._places, *plan.conflicts, *plan.protected, *plan.links, *self._failures}
         paths -= {path for path in paths if path.startswith(RECOVERED + b"/")}
+        if plan.missed:
+            error, hint = self._missed_reason(), self._missed_remedy()
+            return MissingResults(
+                tuple(sorted(paths)), as_reason(single_line(error)), as_reason(hint)
+            )
         needed = [path for path in sorted(paths) if not is_log(os.fsdecode(path))]
         if not needed:
             return MissingResults(tuple(sorted(paths)))
         error = f"its results have not arrived: {self._names(needed)}"
         hint = " ".join(self._remedies(set(needed)))
         return MissingResults(tuple(sorted(paths)), as_reason(single_line(error)), as_reason(hint))
+
+    def _missed_reason(self) -> str:
+        return f"it has looked for {self._names(self._plan.missed)}, which greedw has not sent"
+
+    def _missed_remedy(self) -> str:
+        missed = list(map(os.fsdecode, self._plan.missed))
+        unsent = list(map(os.fsdecode, self._fetched.inputs.unsent))
+        named = {max((one for one in unsent if is_within(name, one)), key=len) for name in missed}
+        return f"Repeat the run, and add {with_options(map(self._shown, sorted(named)))}"
 
     def _remedies(self, needed: set[bytes]) -> Iterator[str]:
         area, plan = self._area, self._plan
@@ -170,7 +185,8 @@ class Receipt:
         if names := self._names(self._with_reason(_OUTSIDE)):
             yield f"{_OUTSIDE}: {names}. The run's version is in {self._shown(area.outside)}"
         if paths := self._with_reason(reason := self._companion_reason()):
-            yield f"also kept in {self._place_for(paths)}: {self._names(paths)}, because {reason}"
+            kept = "kept" if plan.missed else "also kept"
+            yield f"{kept} in {self._place_for(paths)}: {self._names(paths)}, because {reason}"
         if recovered := [self._shown(self._places[one]) for one in self._with_reason(_RECOVERED)]:
             yield (
                 "a run on another device has written to this project's copy, through a path that "
@@ -218,6 +234,8 @@ class Receipt:
         return reasons
 
     def _companion_reason(self) -> str:
+        if self._plan.missed:
+            return self._missed_reason()
         obstacles = self._plan.obstacles or self._failures or self._plan.conflicts
         return f"the results belong together with {self._names(obstacles)}"
 

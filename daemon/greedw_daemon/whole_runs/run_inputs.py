@@ -29,6 +29,7 @@ class RunInputs(Record, frozen=True):
         listed: the directories that it has listed.
         patterns: the glob patterns that it has expanded.
         appended: the files that it has written only by appending.
+        unsent: those of ``WholeCommand.unsent`` that the host lacks too.
     """
 
     read: tuple[bytes, ...] = ()
@@ -36,6 +37,7 @@ class RunInputs(Record, frozen=True):
     listed: tuple[bytes, ...] = ()
     patterns: tuple[bytes, ...] = ()
     appended: tuple[bytes, ...] = ()
+    unsent: tuple[bytes, ...] = ()
 
     @classmethod
     def decode(cls, packed: bytes) -> Self:

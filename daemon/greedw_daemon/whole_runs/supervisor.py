@@ -77,7 +77,7 @@ class _AttemptSupervisor:
             setup.write_watched(remembered.start(self._command.unsent_samples))
             arguments = setup.arguments(launch, python, base)
             variables = setup.variables(launch, python, base)
-            if self._command.earlier:
+            if self._command.is_watched:
                 variables |= create_use_log(files, self._paths.root)
             started = arguments
             if self._command.training is not None:

@@ -110,7 +110,7 @@ class Workspace:
         files.activity.progress(f"{_ACTIVITY}: writing it to the disk")
         # After a power failure, an incomplete copy must not look like the command's work.
         sync_paths([os.fsdecode(self._root + one.path) for one in examined], files.state_dir)
-        for name, file in index.files.items() if self._command.earlier else ():
+        for name, file in index.files.items() if self._command.is_watched else ():
             index.files[name] = replace(file, version=mark_unread(self._root + name))
         self._copy.write_index(index)
         versions = {name: file.version for name, file in index.files.items()}

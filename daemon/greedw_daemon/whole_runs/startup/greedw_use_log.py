@@ -23,6 +23,9 @@ _SCANNERS = frozenset(
 """The packages that list directories only to find modules, or their own run."""
 
 _PATTERN_FUNCTIONS = frozenset({"_iterate_directories", "_select_from"})
+_COPY_FUNCTIONS = frozenset({"_samefile", "_stat", "copy", "copy2", "copyfile", "move"})
+"""The functions of ``shutil`` that examine a target only to write it."""
+
 _CALLERS_MAX = 6
 
 
@@ -90,7 +93,7 @@ class _LoggedFunction:
                 capable.add(self)
 
     def __call__(self, path: object, *args: object, **kwargs: object) -> Any:  # noqa: ANN401
-        if kwargs.get("dir_fd") is None:
+        if kwargs.get("dir_fd") is None and not _serves_copy():
             self._log.add(b"E", path)
         return self._function(path, *args, **kwargs)
 
@@ -104,6 +107,15 @@ def _use_of(flags: int) -> bytes:
     if flags & os.O_APPEND:
         return b"A"
     return b"E" if flags & os.O_WRONLY else b"R"
+
+
+def _serves_copy() -> bool:
+    frame = sys._getframe(1).f_back  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    while frame is not None and frame.f_globals.get("__name__") in {"genericpath", "posixpath"}:
+        frame = frame.f_back
+    if frame is None or frame.f_globals.get("__name__") != "shutil":
+        return False
+    return frame.f_code.co_name in _COPY_FUNCTIONS
 
 
 def _depends_on_listing() -> bool:

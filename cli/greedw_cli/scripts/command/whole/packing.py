@@ -287,7 +287,15 @@ class PackedRun:
             unsent_samples=tuple(find_unsent_samples(self._files.sizes, self._files.is_unsent)),
             earlier=self._options.earlier,
             inherits=self._options.inherits,
+            unsent=tuple(map(os.fsencode, self._possible_inputs())),
         )
+
+    def _possible_inputs(self) -> list[str]:
+        """Return the value of ``WholeCommand.unsent``."""
+        if self._options.training is not None:  # its own selection of files examines them all
+            return []
+        hidden = self._files.hidden_among([*self._sources.values(), *self._configurations])
+        return [*hidden, *filter(os.path.exists, self._source_paths())]
 
     def _literals(self) -> list[str]:
         """Return the paths in the source and the configuration that may leave the project."""

@@ -14,6 +14,7 @@ Each submission walks the whole project, so an unchanged file costs one system c
 """
 
 import os
+import re
 import stat
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -26,7 +27,7 @@ from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY
 from greedw_p2p.program_errors import ProgramError, format_names
 from greedw_p2p.shipping.credentials import CredentialCheck
-from greedw_p2p.shipping.exclusions import Omission, PathExclusions, with_options
+from greedw_p2p.shipping.exclusions import Omission, PathExclusions, is_environment, with_options
 from greedw_p2p.shipping.file_layout import is_below, is_within
 from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.shipping.manifest import DATA_FILES_MAX
@@ -38,6 +39,10 @@ _MACHINE_PATHS: Final = (*SYSTEM_DIRECTORIES, "/bin", "/etc", "/lib", "/lib64", 
 _UNLISTED: Final = frozenset({"__pycache__", RESULTS_DIRECTORY, IGNORE_FILE})
 _GIT_NAMES: Final = frozenset({".git", ".gitattributes", ".gitignore", ".gitkeep"})
 """Most projects have these, and few commands need them, so their omission is not listed."""
+
+_HIDDEN_NAME: Final = re.compile(rb"""(?<=[\s"'/=])\.[\w.-]+""")
+_OF_TOOL: Final = re.compile(r"\.(git.*|.*cache.*|DS_Store|ipynb_checkpoints|idea|vscode)")
+"""A script has the same results without these."""
 
 _LARGEST_SHOWN: Final = 5
 _ADVISED_MAX: Final = 10
@@ -143,6 +148,17 @@ class ProjectSelection:
             if not is_routine or path in self._used:
                 groups[reason].append(self._shown(path))
         return (f"{format_names(names)} ({reason})" for reason, names in groups.items())
+
+    def hidden_among(self, texts: Collection[bytes]) -> Iterator[str]:
+        """Yield the omitted hidden paths that some texts name, except those of tools."""
+        hidden = [path for path, reason, _ in self._unsent() if reason is Omission.HIDDEN]
+        names = {one for text in texts for one in _HIDDEN_NAME.findall(text)} if hidden else ()
+        for path in hidden:
+            name = os.path.basename(path)
+            if os.fsencode(name) in names and not (
+                _OF_TOOL.fullmatch(name) or is_environment(path)
+            ):
+                yield path
 
     def listings(self) -> bytes:
         """Return the content of ``LISTINGS_FILE``."""
