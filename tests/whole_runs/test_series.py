@@ -298,6 +298,18 @@ def test_sweep_stays_parallel_with_shared_data_a_download_and_one_table(office):
     series.assert_local_result()
 
 
+def test_parallel_runs_may_each_fill_a_hidden_cache(office):
+    series = Series(office, {})
+    for number, host in enumerate(["desk", "laptop"]):
+        code = (
+            f"os.path.exists('.cache/set') or write('.cache/set', 'fetched at {number}:00')\n"
+            f"write('model-{number}', read('.cache/set')[:7])"
+        )
+        series.run(code, on=host, gate="go")
+    assert not series.finish("go")
+    series.assert_local_result()
+
+
 def test_run_waits_for_no_earlier_one_without_inputs_or_after_its_own_error_or_a_stop(office):
     Path("data").write_text("samples")
     office.detach("gate('go')")

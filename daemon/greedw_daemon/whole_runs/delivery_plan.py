@@ -23,7 +23,6 @@ Rules:
 
 import errno
 import os
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
@@ -45,6 +44,7 @@ from greedw_daemon.whole_runs.path_lists import PathKind, PathState
 from greedw_daemon.whole_runs.protected_paths import ProtectedPaths
 from greedw_daemon.whole_runs.result_kinds import (
     CommandNames,
+    is_in_hidden_cache,
     is_log,
     is_logger_link,
     is_numbered,
@@ -54,7 +54,6 @@ from greedw_p2p.record import Record
 from greedw_p2p.shipping.file_layout import is_below, is_within
 from greedw_p2p.shipping.manifest import FileContent, hash_file
 
-_HIDDEN_CACHE: Final = re.compile(r"/\.[^/]*cache[^/]*/")
 _COMMON: Final = ""
 """The group of the results outside the run's own directories."""
 
@@ -332,7 +331,7 @@ class DeliveryPlanner:
 
     def _is_outdated(self, old: PathState) -> bool:
         """Return whether a file is an earlier run's result that the submission has omitted."""
-        is_cache = _HIDDEN_CACHE.search(old.name, len(os.path.dirname(self._top_of(old.name))))
+        is_cache = is_in_hidden_cache(old.name, os.path.dirname(self._top_of(old.name)))
         with suppress(OSError):
             if old.name not in self._submitted and (is_cache or self._created.has(old.name)):
                 return int(os.lstat(old.path).st_ctime) <= self._submitted_s

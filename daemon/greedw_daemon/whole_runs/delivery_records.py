@@ -26,7 +26,7 @@ _MISSING: Final = "missing"
 
 
 class MissingResults(Record, frozen=True):
-    """The results that have not arrived. ``error`` is empty if all of them are logs."""
+    """The results that have not arrived. ``error`` is empty if all are logs or caches."""
 
     paths: tuple[bytes, ...] = ()
     error: str = ""

@@ -10,8 +10,8 @@ Rules:
    That also keeps the rows of a table in order. A failed run waits only if its last output names
    a path that it has not found.
 3. A path that the run has looked for and then created is no input if it is a directory or a table,
-   or if the earlier run has created the same content, such as a downloaded data set. A log or a
-   logger's link that the run writes is none either.
+   or if the earlier run has created the same content, such as a downloaded data set. A log, a
+   logger's link or a new hidden cache that the run writes is none either.
 4. A run is delivered after the runs whose results it has inherited.
 
 All functions and methods block, and raise OSError and GreedwError.
@@ -28,7 +28,12 @@ from greedw_daemon.cluster.state_files import read_file
 from greedw_daemon.whole_runs.directories import SentFiles, read_submission, size_of
 from greedw_daemon.whole_runs.expected_files import ExpectedFiles
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
-from greedw_daemon.whole_runs.result_kinds import SOURCE_NAME, is_log, is_text_table
+from greedw_daemon.whole_runs.result_kinds import (
+    SOURCE_NAME,
+    is_in_hidden_cache,
+    is_log,
+    is_text_table,
+)
 from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_daemon.whole_runs.run_view import restart_command
 from greedw_p2p.program_errors import format_names
@@ -184,10 +189,12 @@ class OrderCheck:
     def _outdated(self, seen: ExpectedFiles, expected: ExpectedFiles) -> Iterator[bytes]:
         inputs = self._inputs
         read, listed = set(inputs.read), set(inputs.listed)
+        project = os.fsdecode(self._command.project)
         used = {*read, *inputs.examined, *listed}
         for path in _differences(seen, expected):
             old, new = seen.state(path), expected.state(path)
-            if path in self._own and is_log(new.name):
+            is_new_cache = old.kind is PathKind.ABSENT and is_in_hidden_cache(new.name, project)
+            if path in self._own and (is_new_cache or is_log(new.name)):
                 continue
             if PathKind.LINK in {old.kind, new.kind}:
                 is_outdated = path in used or any(one.startswith(path + b"/") for one in used)

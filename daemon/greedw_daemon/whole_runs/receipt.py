@@ -14,7 +14,7 @@ from greedw_daemon.whole_runs.directories import SENT, SentFiles, size_of
 from greedw_daemon.whole_runs.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.path_lists import RECOVERED, PathKind, PathList, PathState
 from greedw_daemon.whole_runs.remembered_paths import note_on_results
-from greedw_daemon.whole_runs.result_kinds import is_log, is_logger_link
+from greedw_daemon.whole_runs.result_kinds import is_in_hidden_cache, is_log, is_logger_link
 from greedw_daemon.whole_runs.staging import StagingArea
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.program_errors import format_names
@@ -118,7 +118,10 @@ class Receipt:
             return MissingResults(
                 tuple(sorted(paths)), as_reason(single_line(error)), as_reason(hint)
             )
-        needed = [path for path in sorted(paths) if not is_log(os.fsdecode(path))]
+        # At home, the second of two parallel runs would have left the first one's cache as it is.
+        unsent = paths - self._fetched.submitted.by_path().keys()
+        caches = {p for p in unsent if is_in_hidden_cache(os.fsdecode(p), self._area.project)}
+        needed = [path for path in sorted(paths - caches) if not is_log(os.fsdecode(path))]
         if not needed:
             return MissingResults(tuple(sorted(paths)))
         error = f"its results have not arrived: {self._names(needed)}"

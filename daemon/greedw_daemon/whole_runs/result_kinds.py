@@ -11,6 +11,7 @@ from typing import Final
 
 from greedw_daemon.whole_runs.path_lists import PathState
 from greedw_p2p.record import DIGEST_BYTES
+from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.manifest import DataStream, FileContent, new_hash
 
 SOURCE_NAME: Final = re.compile(
@@ -31,6 +32,7 @@ _RECORD: Final = re.compile(
 _MODEL_PART: Final = re.compile(r"vocab|label|class|token|merges|index|dict", re.IGNORECASE)
 _CHECKPOINT: Final = re.compile(r"(checkpoint|ckpt|epoch|(global.?)?step|iter)\w?[\W_]*\d", re.I)
 _LOGGER_LINK: Final = re.compile(r".*(\.log|/latest-run|/(logs?|wandb)/latest)")
+_HIDDEN_CACHE: Final = re.compile(r"/\.[^/]*cache[^/]*/")
 _NUMBER: Final = re.compile(r"\d")
 _READ_BYTES: Final = 2**23
 
@@ -52,6 +54,11 @@ def is_log(name: str) -> bool:
     """Return whether a run is complete without this result. ``git status`` rewrites the index."""
     is_index = name.endswith("/.git/index")
     return is_index or is_logger_link(name) or bool(_LOG.fullmatch(os.path.basename(name)))
+
+
+def is_in_hidden_cache(name: str, top: str) -> bool:
+    """Return whether a file is in a directory such as ``.cache`` below ``top``."""
+    return is_within(name, top) and bool(_HIDDEN_CACHE.search(name, len(top)))
 
 
 def is_model_part(name: str) -> bool:
