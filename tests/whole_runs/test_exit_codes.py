@@ -85,6 +85,24 @@ def test_write_to_the_home_directory_arrives_or_fails_with_a_remedy(
     assert (home / "elsewhere/model").read_text() == "model"
 
 
+@pytest.mark.parametrize("hosts_home", ["ada", "bob"])
+def test_table_in_the_hosts_home_directory_gives_each_row_once(
+    own_office, tmp_path, monkeypatch, hosts_home
+):
+    for name in ("bob", "ada"):
+        (tmp_path / name / "results").mkdir(parents=True)
+        (tmp_path / name / "results/all.csv").write_text(f"run\n{name}\n")
+    office = own_office(HOME=str(tmp_path / hosts_home))
+    monkeypatch.setenv("HOME", str(tmp_path / "ada"))
+    Path("row.py").write_text(
+        "import os; print('row', file=open(os.path.expanduser('~/results/all.csv'), 'a'))"
+    )
+    for _ in range(2):
+        done = office.greedw("run", "--on", "desk", "row.py")
+        assert done.code == 0, done.err
+    assert (tmp_path / "ada/results/all.csv").read_text() == "run\nada\nrow\nrow\n"
+
+
 def test_waiting_background_process_fails_the_run_unless_the_command_waits(office):
     command = "(sleep 12; echo late > model) &"
     done = office.greedw("run", "--on", "desk", "sh", "-c", command)

@@ -13,11 +13,10 @@ from typing import Final
 
 from greedw_daemon.whole_runs.command_source import TableUse
 from greedw_daemon.whole_runs.path_lists import PathState, sync_paths
-from greedw_daemon.whole_runs.result_kinds import is_model_part, starts_with
+from greedw_daemon.whole_runs.result_kinds import has_table_suffix, is_model_part, starts_with
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import Record
 
-_TEXT_TABLE: Final = re.compile(r".*\.(csv|tsv|jsonl|ndjson|txt|md|dat|log|out|err)", re.I)
 _WITH_COLUMNS: Final = ".csv", ".tsv"
 _WITHOUT_HEADER: Final = ".jsonl", ".ndjson", ".json", ".log", ".out", ".err"
 _SEPARATOR: Final = re.compile(rb"\s*[,;|\t]\s*| +")
@@ -46,7 +45,7 @@ def appended_from(
     if before is not None and not starts_with(fetched, before):
         return None
     name, use = os.path.basename(new.name), use_of(new.name)
-    is_evident = start and _TEXT_TABLE.fullmatch(name) and not is_model_part(name)
+    is_evident = start and has_table_suffix(name) and not is_model_part(name)
     return start if use is TableUse.KEEPS or (is_evident and use is TableUse.UNKNOWN) else None
 
 

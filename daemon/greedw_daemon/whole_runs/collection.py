@@ -75,7 +75,8 @@ class ResultCollector:
         baseline = unpack(self._files.baseline.read_bytes(), Baseline)
         if not self._has_own_copy:  # the start may have been interrupted
             move_tree(bytes(self._run.files), self._root)
-        self._home.remove_own_entries(self._submitted, self._files.baseline.stat().st_mtime_ns)
+        started_ns = self._files.baseline.stat().st_mtime_ns
+        own_sizes = self._home.remove_own_entries(self._submitted, started_ns)
         found = self._scan(baseline)
         inputs = self._inputs.find(baseline.versions, found) if self._inputs else RunInputs()
         changed = {n for n, one in found.items() if baseline.versions.get(n) != version_of(one)}
@@ -98,7 +99,9 @@ class ResultCollector:
         sync_paths([os.fsdecode(self._root + name) for name in listed], self._files.state_dir)
         results += map(PathState, self._submitted.keys() - found.keys())
         listing = PathList.of(results, continues=baseline.continues)
-        return with_history(listing, self._files, self._submitted, inputs)
+        listing = with_history(listing, self._files, self._submitted, inputs)
+        own_bytes = tuple(_sizes_before(results, dict(baseline.own_bytes), own_sizes))
+        return replace(listing, history=replace(listing.history, own_bytes=own_bytes))
 
     def put_away(self, results: PathList) -> None:
         """Move the listed results, and free the project's directory for the next run."""
@@ -209,6 +212,16 @@ class ResultCollector:
             total = max(self._total_bytes, self._done_bytes)
             share = f"{100 * self._done_bytes // total} % of {format_size(total)}"
             self._files.activity.progress(f"{_ACTIVITY}: {share}")
+
+
+def _sizes_before(
+    results: Iterable[PathState], before: Mapping[bytes, int], after: Mapping[bytes, int]
+) -> Iterator[tuple[bytes, int | None]]:
+    """Yield the entries of ``ResultHistory.own_bytes``, given the sizes of the host's files."""
+    for state in results:
+        if state.content is not None and state.path in after:
+            is_translated = state.content.nbytes != after[state.path]
+            yield state.path, None if is_translated else before.get(state.path, 0)
 
 
 def _disposable(new: Collection[bytes]) -> list[bytes]:

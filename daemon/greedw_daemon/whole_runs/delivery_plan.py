@@ -49,6 +49,7 @@ from greedw_daemon.whole_runs.result_kinds import (
     is_logger_link,
     is_numbered,
     is_shared_table,
+    starts_with,
 )
 from greedw_p2p.record import Record
 from greedw_p2p.shipping.file_layout import is_below, is_within
@@ -173,6 +174,7 @@ class DeliveryPlanner:
         }
         """The newest state of each path on the host that the user has had too."""
 
+        self._own_bytes = dict(fetched.results.history.own_bytes)
         self._activity = fetched.files.activity
         self._local = LocalFiles(lambda _: self._activity.progress("comparing them with yours"))
         self._names = CommandNames(fetched.words, fetched.working)
@@ -279,6 +281,12 @@ class DeliveryPlanner:
         # A local writer may overwrite the rows, or be in the middle of a line.
         if new.path in written and not (written[new.path] and ends_with_line(new.name)):
             return None
+        if new.path in self._own_bytes and new.name not in self._arrived:
+            assert new.content is not None, "it is a table"
+            if (before := self._own_bytes[new.path]) is None:
+                return None
+            # A host on this machine, or with the same home directory, has written to this file.
+            start = new.content.nbytes if starts_with(new.name, new.content) else before
         skipped = start or header_bytes(self._fetched.path_of(new), new.name)
         return None if skipped is None else AppendedRows(new, skipped)
 

@@ -122,4 +122,4 @@ def _moved_list(listed: PathList, moves: Mapping[str, str]) -> PathList:
         replace(state, path=_moved(state.path, moves), target=_moved(state.target, moves))
         for state in listed.states
     )
-    return PathList.of({one.path: one for one in states}.values(), continues=listed.continues)
+    return replace(listed, states=PathList.of({one.path: one for one in states}.values()).states)

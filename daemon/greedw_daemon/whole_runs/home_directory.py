@@ -13,10 +13,10 @@ import shutil
 import stat
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain
 from typing import Final
 
 from greedw_daemon.whole_runs.path_lists import WholeCommand
+from greedw_daemon.whole_runs.result_kinds import has_table_suffix
 from greedw_p2p.shipping.file_layout import is_below, is_within
 
 _DOWNLOADS: Final = frozenset(
@@ -69,8 +69,21 @@ class HomeDirectory:
                     with suppress(FileExistsError):
                         os.symlink(self._own_path(path), self._root + path)
 
-    def remove_own_entries(self, submitted: Collection[bytes], started_ns: int) -> None:
-        """Leave only the submitted paths and the command's results in the copy; raises OSError."""
+    def own_table_sizes(self) -> dict[bytes, int]:
+        """Return the sizes of the host's files to which the command may append."""
+        sizes: dict[bytes, int] = {}
+        for top in map(self._own_path, self._named):
+            for path in (one for one in _paths_in(top) if one == top or has_table_suffix(one)):
+                with suppress(OSError):
+                    sizes[os.fsencode(self._name_of(path))] = os.path.getsize(path)
+        return sizes
+
+    def remove_own_entries(self, submitted: Collection[bytes], started_ns: int) -> dict[bytes, int]:
+        """Leave only the submitted paths and the command's results in the copy; raises OSError.
+
+        Return the sizes of the host's own files that are results.
+        """
+        sizes: dict[bytes, int] = {}
         for name in self._directories():
             for path in (f"{name}/{entry}" for entry in os.listdir(self._root + name)):
                 copy, own = self._root + path, self._own_path(path)
@@ -82,11 +95,16 @@ class HomeDirectory:
             if os.fsencode(name) in submitted and os.path.isdir(self._own_path(name)):
                 os.makedirs(self._root + name, exist_ok=True)
             for own in _written_files(self._own_path(name), started_ns):
-                copy = self._root + self._home + own.removeprefix(self._own)
+                copy = self._root + self._name_of(own)
+                sizes[os.fsencode(self._name_of(own))] = os.path.getsize(own)
                 if not os.path.lexists(copy):
                     os.makedirs(os.path.dirname(copy), exist_ok=True)
                     shutil.copy2(own, draft := f"{self._root}/.greedw-draft")
                     os.rename(draft, copy)
+        return sizes
+
+    def _name_of(self, own: str) -> str:
+        return self._home + own.removeprefix(self._own)
 
     def _own_path(self, name: str) -> str:
         return self._own + name.removeprefix(self._home)
@@ -111,9 +129,14 @@ class HomeDirectory:
         return is_cache and not (is_below(name, self._outputs) or self._leads_to_output(name))
 
 
+def _paths_in(top: str) -> Iterator[str]:
+    yield top
+    for parent, _, names in os.walk(top):
+        yield from (os.path.join(parent, one) for one in names)
+
+
 def _written_files(top: str, started_ns: int) -> Iterator[str]:
-    inner = (os.path.join(parent, one) for parent, _, names in os.walk(top) for one in names)
-    for path in chain([top], inner):
+    for path in _paths_in(top):
         with suppress(OSError):
             status = os.lstat(path)
             if stat.S_ISREG(status.st_mode) and status.st_ctime_ns > started_ns:

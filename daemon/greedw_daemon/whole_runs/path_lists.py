@@ -109,12 +109,15 @@ class ResultHistory(Record, frozen=True):
         starts: the states of the changed paths at the starts of the run's attempts.
         inherited: the earlier runs whose results it has got, each with its attempt's number.
         inputs: its encoded ``RunInputs``.
+        own_bytes: the size before the run of each result that is a file of the host's own home
+            directory; None if a translation has shifted its rows.
     """
 
     attempt: Counter = 0
     starts: tuple[PathState, ...] = ()
     inherited: tuple[tuple[str, Counter], ...] = ()
     inputs: bytes = b""
+    own_bytes: tuple[tuple[bytes, int | None], ...] = ()
 
 
 class PathList(Record, frozen=True):

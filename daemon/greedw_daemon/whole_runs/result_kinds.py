@@ -24,6 +24,7 @@ _LOG: Final = re.compile(
     re.IGNORECASE,
 )
 _TABLE: Final = re.compile(r".*\.(csv|tsv|jsonl|log|out)", re.IGNORECASE)
+_TABLE_SUFFIX: Final = re.compile(r".*\.(csv|tsv|jsonl|ndjson|txt|md|dat|log|out|err)", re.I)
 _RECORD: Final = re.compile(
     r"(.*[._-])?(results?|scores?|metrics|logs?|summary|leaderboard|history|experiments|runs)"
     r"\.(csv|tsv|jsonl?|txt|md|xlsx|ya?ml)|.*\.(log|db|sqlite3?)",
@@ -79,6 +80,11 @@ def is_shared_table(result: PathState, submitted: PathState | None, fetched: str
     return bool(_RECORD.fullmatch(name)) or (is_longer and starts_with(fetched, submitted.content))
 
 
+def has_table_suffix(name: str) -> bool:
+    """Return whether a file's suffix is that of a text with rows."""
+    return bool(_TABLE_SUFFIX.fullmatch(name))
+
+
 def is_text_table(name: str) -> bool:
     """Return whether a file's name is that of a log, or of a table to which runs append."""
     base = os.path.basename(name)
@@ -117,6 +123,8 @@ class CommandNames:
 
 def starts_with(path: str, start: FileContent) -> bool:
     """Return whether a file begins with a content; raises OSError."""
+    if os.path.getsize(path) < start.nbytes:
+        return False
     stream = DataStream([(os.fsencode(path), 0, start.nbytes)])
     found = new_hash()
     for offset in range(0, start.nbytes, _READ_BYTES):

@@ -30,6 +30,7 @@ from greedw_daemon.store.project_copies import (
     version_of,
 )
 from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.inheritance import inherit
 from greedw_daemon.whole_runs.input_watch import mark_unread
 from greedw_daemon.whole_runs.path_lists import (
@@ -58,6 +59,8 @@ class Baseline(Record, frozen=True):
 
     versions: dict[bytes, Version]
     continues: bool
+    own_bytes: tuple[tuple[bytes, int], ...] = ()
+    """The result of ``HomeDirectory.own_table_sizes``."""
 
 
 class UnfinishedFiles(Record, frozen=True):
@@ -115,7 +118,8 @@ class Workspace:
         self._copy.write_index(index)
         versions = {name: file.version for name, file in index.files.items()}
         versions |= dict.fromkeys(self._directories, ())
-        write_file(files.baseline, pack(Baseline(versions, continues)))
+        own_bytes = HomeDirectory(self.paths.root, self._command).own_table_sizes()
+        write_file(files.baseline, pack(Baseline(versions, continues, tuple(own_bytes.items()))))
         self._restore(earlier, remembered, search)
         return remembered
 
