@@ -43,8 +43,8 @@ def test_unsent_outputs_and_caches_are_no_inputs(office):
         "os.path.exists('.cache/tokens') or Path('.cache/tokens').write_text('tokens')\n"
         "Path('../out/', n, 'model').write_text(n); Path('.status').write_text(n)\n"
         "shutil.copy(glob.glob('../out/' + n + '/*')[0], '../out/last')\n"
-        "is_new = not os.path.exists('../out/scores.csv')\n"
-        "open('../out/scores.csv', 'a').write('n\\n' * is_new + n + '\\n')"
+        "if not os.path.exists('../out/scores.csv'): open('../out/scores.csv', 'w').write('n\\n')\n"
+        "open('../out/scores.csv', 'a').write(n + '\\n')"
     )
     for number in "12":
         done = office.greedw("run", "--on", "desk", "save.py", number)

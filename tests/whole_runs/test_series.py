@@ -310,6 +310,18 @@ def test_parallel_runs_may_each_fill_a_hidden_cache(office):
     series.assert_local_result()
 
 
+@pytest.mark.parametrize("is_table", [True, False])
+def test_text_that_parallel_runs_each_create_is_merged_or_fails(office, is_table):
+    series = Series(office, {})
+    for number, host in enumerate(["desk", "laptop"]):
+        first = "seed accuracy" if is_table else f"split {number}"
+        code = f"if not os.path.exists('notes.txt'): open('notes.txt', 'w').write('{first}\\n')\n"
+        code += f"open('notes.txt', 'a').write('{number} 0.5\\n')" * is_table
+        series.run(code, on=host, gate="go")
+    assert list(series.finish("go")) == ([] if is_table else series.runs[1:])
+    series.assert_local_result()
+
+
 def test_run_waits_for_no_earlier_one_without_inputs_or_after_its_own_error_or_a_stop(office):
     Path("data").write_text("samples")
     office.detach("gate('go')")

@@ -105,7 +105,7 @@ def _plan(fetched: FetchedResults, earlier: Sequence[SentFiles], submitted_s: in
     plan = DeliveryPlanner(fetched, created, submitted_s, missing).plan()
     if read_verdict(fetched.files).problem:
         return replace(plan, groups=(), appends=())
-    if missed := find_missed_inputs(fetched, submitted_s):
+    if missed := find_missed_inputs(fetched, submitted_s, [one.new.path for one in plan.appends]):
         return replace(plan, groups=(), appends=(), missed=tuple(missed))
     created.add([c.new for c in plan.changes if c.old.kind is PathKind.ABSENT], fetched.path_of)
     return plan

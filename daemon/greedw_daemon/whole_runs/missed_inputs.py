@@ -9,7 +9,7 @@ All functions block.
 
 import glob
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 
 from greedw_daemon.whole_runs.fetched_results import FetchedResults
@@ -18,8 +18,13 @@ from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_p2p.shipping.file_layout import is_below
 
 
-def find_missed_inputs(fetched: FetchedResults, submitted_s: int) -> list[bytes]:
-    """Return those that have existed at the submission. ``order_check`` judges the newer ones."""
+def find_missed_inputs(
+    fetched: FetchedResults, submitted_s: int, tables: Collection[bytes]
+) -> list[bytes]:
+    """Return those that have existed at the submission. ``order_check`` judges the newer ones.
+
+    The delivery appends the run's rows to ``tables``.
+    """
     inputs = fetched.inputs
     unsent = {name for name in map(os.fsdecode, inputs.unsent) if fetched.has_place_for(name)}
     if not unsent:
@@ -28,7 +33,7 @@ def find_missed_inputs(fetched: FetchedResults, submitted_s: int) -> list[bytes]
     present = {state.path for one in lists for state in one.states}
     results = fetched.results.by_path()
     missed: list[bytes] = []
-    for path in sorted(set(_looked_for(inputs, unsent)) - present):
+    for path in sorted(set(_looked_for(inputs, unsent, tables)) - present):
         name = os.fsdecode(path)
         # os.makedirs looks for a directory before it creates it.
         is_created = path in results and os.path.isdir(path)
@@ -39,9 +44,9 @@ def find_missed_inputs(fetched: FetchedResults, submitted_s: int) -> list[bytes]
     return missed
 
 
-def _looked_for(inputs: RunInputs, unsent: set[str]) -> Iterator[bytes]:
+def _looked_for(inputs: RunInputs, unsent: set[str], tables: Collection[bytes]) -> Iterator[bytes]:
     yield from inputs.read
-    yield from set(inputs.examined).difference(inputs.appended)
+    yield from set(inputs.examined).difference(inputs.appended, tables)
     for directory in (one for one in inputs.listed if is_below(os.fsdecode(one), unsent)):
         with suppress(OSError):
             entries = (one for one in os.listdir(directory) if not one.startswith(b"."))

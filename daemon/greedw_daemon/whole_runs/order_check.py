@@ -30,9 +30,9 @@ from greedw_daemon.whole_runs.expected_files import ExpectedFiles
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
 from greedw_daemon.whole_runs.result_kinds import (
     SOURCE_NAME,
+    has_table_suffix,
     is_in_hidden_cache,
     is_log,
-    is_text_table,
 )
 from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_daemon.whole_runs.run_view import restart_command
@@ -212,7 +212,8 @@ class OrderCheck:
         own = self._own.get(new.path)
         if own is None or old.kind is not PathKind.ABSENT:
             return False
-        is_table = new.path in self._inputs.appended or is_text_table(new.name)
+        # The delivery merges such a file, or else reports a conflict.
+        is_table = new.path in self._inputs.appended or has_table_suffix(new.name)
         return own.has_content_of(new) or (own.kind is new.kind and is_table)
 
     def _problem(self, paths: Sequence[bytes], writer: SentRun, seen: ExpectedFiles) -> str:
