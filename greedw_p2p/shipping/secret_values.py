@@ -32,6 +32,9 @@ _ID_NAME: Final = re.compile(
 _NO_VALUE: Final = re.compile(r"(\$|--).*|\**|[a-z_]+(\.[a-z_]+)+", re.DOTALL)
 """A variable, the next option, a mask, or an attribute in Python code."""
 
+_NESTING_MAX: Final = 8
+"""Levels of commands within a word, as in ``ssh desk sh -c ...``."""
+
 _VARIABLE_CHARS_MIN: Final = 8
 """A shorter value of a variable can be part of a command by chance."""
 
@@ -91,7 +94,7 @@ def program_secrets(words: Sequence[str], files: Mapping[str, bytes]) -> set[byt
     return {value for value in values if len(value) >= _MASKED_CHARS_MIN}
 
 
-def _named_secrets(words: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _named_secrets(words: Sequence[str], depth: int = 0) -> Iterator[tuple[str, str]]:
     """Yield the secret values of options and assignments, also within a word such as ``sh -c``."""
     for before, word in zip(("", *words), words, strict=False):
         name, value = before if before.startswith("-") and "=" not in before else "", word
@@ -100,8 +103,11 @@ def _named_secrets(words: Sequence[str]) -> Iterator[tuple[str, str]]:
         variable = re.sub(r"\W|^\d", "_", name.lstrip("-+"), flags=re.ASCII).upper()
         if _is_secret_argument(variable, value):
             yield value, variable if _is_secret_name(variable) else _UNNAMED
-        elif re.search(r"\s", value):
-            yield from _named_secrets([_unquoted(one) for one in _SHELL_WORD.findall(value)])
+        elif depth < _NESTING_MAX and re.search(r"\s", value):
+            parts = [_unquoted(one) for one in _SHELL_WORD.findall(value)]
+            if parts == [value]:  # quotes within a word, as in run"--token X"
+                parts = re.findall(r"""[^\s"']+""", value)
+            yield from _named_secrets(parts, depth + 1)
 
 
 def _is_secret_argument(name: str, value: str) -> bool:

@@ -80,3 +80,16 @@ def test_program_has_the_credentials_of_its_arguments_and_files():
     }
     found = program_secrets(["--hub_token", TOKEN], files)
     assert found == {TOKEN.encode(), b"correct-horse", KEY.encode()}
+
+
+@pytest.mark.parametrize(
+    ("line", "masked"),
+    [
+        ('print(f"a {b}")', 'print(f"a {b}")'),
+        ('run"--hub_token abcdEFGH12345"', f'run"--hub_token {MASK}"'),
+        ('a="' * 2_000 + " " + '"' * 2_000,) * 2,
+    ],
+    ids=["code", "option", "deep"],
+)
+def test_quotes_within_a_word_end_the_search(line, masked):
+    assert masked_command(line) == masked
