@@ -65,9 +65,10 @@ _FILES_PER_POLL: Final = 1000
 class PathSearch:
     """Searches files for some directories of the origin, and for the roots of other copies."""
 
-    def __init__(self, root: bytes, directories: Collection[bytes]) -> None:
+    def __init__(self, root: bytes, directories: Collection[bytes], *own_roots: bytes) -> None:
+        """Paths below ``root`` and ``own_roots`` are the run's own."""
         self._root = root
-        self._roots = {root, _escaped(root)}
+        self._roots = {one for path in (root, *own_roots) for one in (path, _escaped(path))}
         self._spellings = {one: path for path in directories for one in (path, _escaped(path))}
 
     def find(self, path: bytes, *, is_translated: bool = False) -> bytes:

@@ -116,6 +116,8 @@ class Workspace:
         versions = {name: file.version for name, file in index.files.items()}
         versions |= dict.fromkeys(self._directories, ())
         write_file(files.baseline, pack(Baseline(versions, continues)))
+        # A stored attempt of 0.7.0 has run in the directory of its results, and may remember it.
+        search = PathSearch(self._root, index.searched_for, bytes(run.files))
         self._restore(earlier, remembered, search)
         return remembered
 
