@@ -187,7 +187,9 @@ def test_restart_on_another_host_keeps_the_copy_of_the_lost_one(own_office):
     assert "--without=laptop --max-restarts=1 train.py" in min(restart).read_text()
 
 
-def test_trainer_that_loses_its_host_during_a_save_reaches_the_same_weights(own_office, tmp_path):
+def test_trainer_that_loses_its_host_during_a_save_reaches_the_same_weights(
+    own_office, tmp_path, monkeypatch
+):
     pytest.importorskip("transformers")
     office = own_office()
     Path("train.py").write_text(TRAINER)
@@ -207,6 +209,7 @@ def test_trainer_that_loses_its_host_during_a_save_reaches_the_same_weights(own_
     assert "files/out/checkpoint-10, written" in message
     assert sorted(os.listdir(copy)) == ["checkpoint-10", "later"]
     office.open("15", "20")
+    monkeypatch.setenv("SECRET_1", gates)  # a long hexadecimal argument looks like a key
     second = follow_advice(office, message)
     office.wait_for(second, "finished")
     assert "from out/checkpoint-10" in Path("greedw-runs", second, "output.log").read_text()

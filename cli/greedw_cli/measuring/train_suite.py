@@ -33,7 +33,7 @@ class Contender(NamedTuple):
 
     def on(self, row: BenchRow) -> Variant:
         """Return this contender's run in a row."""
-        return Variant(*row, *self)
+        return Variant(**row._asdict(), **self._asdict())
 
 
 SERVER: Final = Contender("star", Shares.EQUAL, division=False)

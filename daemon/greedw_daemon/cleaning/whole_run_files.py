@@ -56,8 +56,8 @@ class WholeRunFiles:
                 run = read_sent_run(state_dir, path.name)
                 if run is not None and run.phase < SentPhase.DELIVERING:
                     self.refusals[run.id] = "it has not ended"
-                for name in run.earlier if run and run.phase < SentPhase.ENDED else ():
-                    self.refusals.setdefault(name, "a later run of its project has not ended")
+                for earlier in run.earlier if run and run.phase < SentPhase.ENDED else ():
+                    self.refusals.setdefault(earlier, "a later run of its project has not ended")
                 if run and run.order.submission.is_shared and run.home and not run.is_finished:
                     self.unfinished_trainings.add(run.id)
         for path in (state_dir / HOSTED).glob("[!.]*.*"):
