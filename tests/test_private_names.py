@@ -24,7 +24,8 @@ UNRELATED = {
     "the standard library": {
         "_TemporaryFileCloser", "_StringGlobber", "_asdict", "_exit", "_fields", "_find_and_load",
         "_collections_abc", "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
-        "_thread", "_obj", "_wrapper", "_abc_",
+        "_thread", "_obj", "_wrapper", "_abc_", "_NormalAccessor", "_iterate_directories",
+        "_select_from", "_samefile", "_stat",
     },
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_custom_shell_complete", "_usage_display_name"},
@@ -47,7 +48,8 @@ UNRELATED = {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",
         "_notebook", "_undone_variables", "_drawn_samples", "_generators", "_record",
         "_replay", "_seeded", "_greedw_returns_updates", "_is_in_call", "_GREEDW_WHOLE_RUN",
-        "_GREEDW_HOST", "_GREEDW_HASH_SEED",
+        "_GREEDW_HOST", "_GREEDW_HASH_SEED", "_GREEDW_LISTINGS", "_GREEDW_USE_LOG",
+        "_GREEDW_USE_ROOT", "_GREEDW_KEEP_VARIABLES", "_GREEDW_WATCHED",
     },
     "no object, as parts of longer names": {
         "_ATTR", "_GLOBAL", "_METHOD", "_SUBSCR", "__pycache", "_epoch", "_hooks", "_like", "_loss",
