@@ -3,7 +3,7 @@
     python benchmarks/papers.py
     python benchmarks/papers.py --report
 
-Needs an idle host for three quarters of an hour. Each repetition is stored in benchmarks/cells.
+Needs an idle host for an hour. Each repetition is stored in benchmarks/cells.
 """
 
 import argparse
@@ -26,13 +26,10 @@ from report import failed, table
 
 ROOT: Final = Path(__file__).parent.parent
 REPETITIONS: Final = 3
-CELLS: Final = tuple(
-    ROOT / "benchmarks" / "cells" / f"papers-{number}.json" for number in range(1, REPETITIONS + 1)
-)
+CELLS: Final = ROOT / "benchmarks" / "cells"
+PATTERN: Final = "papers-*.json"
 PICTURE: Final = ROOT / "docs" / "papers.svg"
-NOTE: Final = (
-    "Eight daemons on one computer, with emulated speeds and links. Medians of three runs."
-)
+NOTE: Final = "Eight daemons on one computer, with emulated speeds and links."
 
 
 def measure(cell: Path) -> None:
@@ -45,9 +42,15 @@ def measure(cell: Path) -> None:
     sys.stderr.write(f"{cell.name}: {time.monotonic() - began_s:.0f} s\n")
 
 
+def _stored_cells() -> list[Path]:
+    return sorted(CELLS.glob(PATTERN))
+
+
 def stored_runs() -> list[TrainRun]:
     """Return the runs of all repetitions, in the order of the command's tables."""
-    stored = (msgspec.json.decode(cell.read_bytes(), type=StoredResults) for cell in CELLS)
+    stored = (
+        msgspec.json.decode(cell.read_bytes(), type=StoredResults) for cell in _stored_cells()
+    )
     order = list(dict.fromkeys(default_suite()))
     runs = [run for results in stored for run in results.runs]
     return sorted(runs, key=lambda run: order.index(run.variant))
@@ -60,7 +63,9 @@ def tables(runs: Sequence[TrainRun]) -> list[str]:
 
 def chart(runs: Sequence[TrainRun]) -> str:
     """Return the picture of the rows that have all rivals."""
-    return picture(gain_panels([row for row in row_times(runs) if RING in row.round_ms]), NOTE)
+    count = len(_stored_cells())
+    note = f"{NOTE} Medians of {count} runs." if count > 1 else f"{NOTE} One run each."
+    return picture(gain_panels([row for row in row_times(runs) if RING in row.round_ms]), note)
 
 
 def main() -> int:
@@ -71,8 +76,11 @@ def main() -> int:
     parser.add_argument("--report", action="store_true", help="only use the stored runs")
     options = parser.parse_args()
     try:
-        for cell in () if options.report else CELLS:
-            measure(cell)
+        if not options.report:
+            for cell in _stored_cells():
+                cell.unlink()
+            for number in range(1, REPETITIONS + 1):
+                measure(CELLS / PATTERN.replace("*", str(number)))
         runs = stored_runs()
         check_same_losses(runs)
     except (subprocess.CalledProcessError, DaemonError, OSError) as error:

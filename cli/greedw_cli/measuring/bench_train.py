@@ -132,8 +132,8 @@ def train(
 ) -> None:
     """Compare greedw with a ring, a parameter server and one machine, on emulated fleets.
 
-    Without options, it repeats the comparisons of the GreedW and DSANA papers in about a quarter of
-    an hour. --models and --profiles choose other rows. --plans, --shares, --stealing and --division
+    Without options, it repeats the comparisons of the GreedW and DSANA papers in about 20 minutes.
+    --models and --profiles choose other rows. --plans, --shares, --stealing and --division
     run every combination of settings instead. All runs of a model have the same samples and losses.
     An interrupted benchmark resumes when you run the command again.
     """

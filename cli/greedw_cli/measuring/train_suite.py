@@ -80,7 +80,7 @@ def comparison(rows: Iterable[BenchRow]) -> list[Variant]:
 
 
 def default_suite() -> list[Variant]:
-    """Return the runs that fit into a quarter of an hour on two cores."""
+    """Return the runs of the published tables."""
     unequal = rows_of(["unequal"], (*MODELS, "pagerank-1m"))
     return [
         *comparison((*unequal, *rows_of(MODEL_FLEETS[1:], [MNIST_2NN]))),
