@@ -80,7 +80,7 @@ def home_file(cluster, machine, name):
 
 
 def join_third(cluster):
-    cluster.join("c", by="a")
+    cluster.request_join("c", by="a")
     cluster.wait_for_members("abc", WAIT_S)
 
 
@@ -127,7 +127,7 @@ def test_member_with_another_loss_is_left_out_at_the_submission(cluster, start_r
 def test_member_with_another_loss_is_left_out_when_it_joins_late(cluster, start_run, expected):
     home_file(cluster, "c", ".smoothing").touch()
     run = start_slow_run(cluster, start_run)
-    cluster.join("c", by="a")
+    cluster.request_join("c", by="a")
     wait_for_job(cluster, lambda job: job["warnings"])
     speed_up(cluster)
     assert_third_is_left_out(run, expected)

@@ -127,7 +127,7 @@ def test_laptop_runs_a_gated_script_on_the_desktop_only(cluster, laptop, hub, ex
 @pytest.fixture
 def _netbook(cluster):
     cluster.start("netbook")
-    cluster.join("netbook", by="laptop")
+    cluster.request_join("netbook", by="laptop")
     cluster.wait_for_members(cluster.daemons, WAIT_S)
     yield
     cluster.daemons["netbook"].call("leave", timeout_s=WAIT_S)

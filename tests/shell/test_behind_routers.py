@@ -64,7 +64,7 @@ def cluster() -> Iterator[LocalCluster]:
         made.start()
         made.call(made.first, "init", "the cluster to be created", name="home")
         for name in CLOSED:
-            made.join(name, by=OPEN)
+            made.request_join(name, by=OPEN)
         yield made
 
 

@@ -71,7 +71,7 @@ def check_joining(three: FaultScenario, others: list[DaemonProcess]) -> None:
     """Join d, and check that the others pause no longer than d needs for one state transfer."""
     round_time_s = round_s(commits_of(others[0]))
     begin_s = time.time()
-    three.cluster.join("d", by="a")
+    three.cluster.request_join("d", by="a")
     three.cluster.wait_for_members([*MEMBERS, "d"], PROGRESS_S)
     admitted_s = time.time()
     joiner = three.daemons["d"]

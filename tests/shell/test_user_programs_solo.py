@@ -53,7 +53,7 @@ def test_large_model_does_not_wait_for_a_slow_link_before_or_during_its_first_ro
 ) -> None:
     cluster = networked("a", "b", members="a", slowdown={"a": 1, "b": 4})
     cluster.network.limit("b", SLOW_MBIT)
-    cluster.join("b", by="a")
+    cluster.request_join("b", by="a")
     cluster.wait_for_members("ab", WAIT_S)
     path = tmp_path / "large.py"
     path.write_text(TINY + LARGE)
@@ -93,7 +93,7 @@ def test_solo_trainer_computes_no_round_twice(
 ) -> None:
     cluster = networked("a", "b", members="a", slowdown={"a": 1, "b": 4})
     cluster.network.limit("b", SLOW_MBIT)
-    cluster.join("b", by="a")
+    cluster.request_join("b", by="a")
     cluster.wait_for_members("ab", WAIT_S)
     path, counted, rounds = tmp_path / "counted.py", tmp_path / "gradients", 90
     counted.touch()

@@ -81,19 +81,22 @@ class LocalCluster(LocalDaemons):
 
         The invitation comes from ``by``, or else from the first running member.
         """
-        daemon = self._daemon(name)
         inviter = self._first_member() if by is None else self._daemon(by)
-        if not daemon.is_running():
-            self.start(name)
-        description = f"{name} to join"
-        token = self.send(inviter, calls.CreateInvite(ttl_s=600), description).token
-        self.send(daemon, calls.JoinCluster(token), description, MEMBERS_TIMEOUT_S)
+        self.request_join(name, by=inviter.name)
         self.wait_for(
             lambda: name in alive_members(inviter.status()),
             MEMBERS_TIMEOUT_S,
             f"{name} to be admitted",
-            log_source=daemon,
+            log_source=self._daemon(name),
         )
+
+    def request_join(self, name: str, *, by: str) -> None:
+        """Like ``join``, but return before the admission, which a running job can postpone."""
+        daemon, description = self._daemon(name), f"{name} to join"
+        if not daemon.is_running():
+            self.start(name)
+        token = self.send(self._daemon(by), calls.CreateInvite(ttl_s=600), description).token
+        self.send(daemon, calls.JoinCluster(token), description, MEMBERS_TIMEOUT_S)
 
     def leave(self, name: str) -> None:
         """Remove a member after the current round. Its daemon keeps running, and can join again."""
