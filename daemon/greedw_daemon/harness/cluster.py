@@ -81,13 +81,14 @@ class LocalCluster(LocalDaemons):
 
         The invitation comes from ``by``, or else from the first running member.
         """
+        daemon = self._daemon(name)
         inviter = self._first_member() if by is None else self._daemon(by)
         self.request_join(name, by=inviter.name)
         self.wait_for(
             lambda: name in alive_members(inviter.status()),
             MEMBERS_TIMEOUT_S,
             f"{name} to be admitted",
-            log_source=self._daemon(name),
+            log_source=daemon,
         )
 
     def request_join(self, name: str, *, by: str) -> None:
