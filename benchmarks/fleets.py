@@ -7,6 +7,8 @@ script. The ideal step is the compute time of the best quorum, plus the gradient
 link. python runs on the fastest machine, and torchrun divides each batch equally. Their totals are
 projected from their first steps; python then continues without sleeping, for its final loss. The
 exit code is 1 if the later steps of greedw take more than 1.15 times the ideal.
+
+headline.py runs all commands of one row to their end, for the first panel of the README's chart.
 """
 
 import argparse
@@ -19,7 +21,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from contest.cells import Cell, Point
 from contest.commands import Commands
+from contest.contention import Contention, LoadMeter
+from contest.measurement import current_commit
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.testing.fleet.best_step import MachineTimes, Subset, best_step
 from network.bed import Bed, prepare_process
@@ -34,6 +39,7 @@ GOAL: Final = 1.15
 PEER_STEPS: Final = 4
 LINKS_S: Final = 90.0
 COMMAND_S: Final = 1_800.0
+SAMPLE_S: Final = 1.0
 
 
 class Fleet(NamedTuple):
@@ -72,11 +78,12 @@ FLEETS: Final = {
 
 
 class Run(NamedTuple):
-    """A command's time, the Unix time of each step's end, and the final held-out loss."""
+    """A command's time, the seconds until each step's end, and the final held-out loss."""
 
     total_s: float
     ends_s: list[float]
     loss: float
+    contention: Contention
 
     def step_s(self, steps: int) -> float:
         """Return the mean time of the later half of the first steps."""
@@ -89,45 +96,74 @@ class Run(NamedTuple):
         return self.total_s - unpaced_s + (steps - PEER_STEPS) * self.step_s(PEER_STEPS)
 
 
-def timed(lines: Sequence[Sequence[str]], project: Path, output: Path) -> Run:
+def timed(bed: Bed, lines: Sequence[Sequence[str]], output: Path) -> Run:
     """Run a command on each of the first machines; raises CommandError."""
+    project = bed.scratch / "project"
+    project.mkdir(exist_ok=True)
+    shutil.copy(SCRIPT, project)
+    output.parent.mkdir(parents=True, exist_ok=True)
     output.unlink(missing_ok=True)
-    began_s = time.monotonic()
+    meter, began_s = LoadMeter(bed.pids), time.time()
     with contextlib.closing(Commands(lines, project, output)) as commands:
         for machine in range(len(lines)):
             commands.start(machine)
-        codes = commands.exit_codes(COMMAND_S)
-    total_s = time.monotonic() - began_s
+        while None in (codes := commands.exit_codes(SAMPLE_S)):
+            meter.sample()
+            if time.time() - began_s > COMMAND_S:
+                break
+    total_s = time.time() - began_s
     text = output.read_text(encoding="utf-8")
     if set(codes) != {0}:
         raise CommandError(f"{output.stem} ended with {codes}:\n{text[-4_000:]}")
     print_progress(f"{output.stem}: {total_s:.0f} s")
-    ends_s = list(map(float, re.findall(r"step \d+ at (\d+\.\d{3})", text)))
-    return Run(total_s, ends_s, float(re.findall(r"held-out (\d+\.\d{6})", text)[0]))
+    ends_s = [float(at) - began_s for at in re.findall(r"step \d+ at (\d+\.\d{3})", text)]
+    loss = float(re.findall(r"held-out (\d+\.\d{6})", text)[0])
+    return Run(total_s, ends_s, loss, meter.result([]))
+
+
+def run_contender(name: str, contender: str, script: Sequence[str], logs: Path | None) -> Run:
+    """Run the script on new machines, with ``python``, ``ddp`` or ``greedw``.
+
+    Raises:
+        CommandError: the command has failed.
+    """
+    fleet = FLEETS[name]
+    with Bed(Topology(name, "", tuple(Node(mbit, mbit) for mbit in fleet.mbit))) as bed:
+        output = (logs or bed.scratch) / name / f"{contender}.txt"
+        if contender == "python":
+            fastest = bed.command_prefix(fleet.speeds.index(1))
+            return timed(bed, [[*fastest, sys.executable, *script]], output)
+        if contender == "ddp":
+            return timed(bed, torchrun_commands(bed, sys.executable, script), output)
+        with BedCluster(bed, encrypts=True) as cluster:
+            cluster.form(LINKS_S)
+            try:
+                return timed(bed, [cluster.command_line(0, "run", *script)], output)
+            finally:
+                for daemon in cluster.daemons:
+                    shutil.copy(daemon.log_path, output.with_name(f"{daemon.name}.log"))
+
+
+def time_fleet(name: str, contender: str, logs: Path) -> Cell:
+    """Run a contender's whole training. A failed command gives a failed cell."""
+    fleet = FLEETS[name]
+    try:
+        run = run_contender(name, contender, fleet.script(fleet.steps, fleet.steps), logs)
+    except (CommandError, DaemonError) as error:
+        return Cell("failed", error=str(error), commit=current_commit())
+    steps = [Point(step, round(end_s, 3), None) for step, end_s in enumerate(run.ends_s, 1)]
+    held_out = [Point(fleet.steps, round(run.total_s, 3), run.loss)]
+    return Cell(
+        "finished", run.total_s, steps, held_out, contention=run.contention, commit=current_commit()
+    )
 
 
 def measure(name: str, logs: Path | None) -> tuple[list[str], float]:
     """Return a fleet's row, and the step of greedw relative to the ideal."""
     fleet = FLEETS[name]
-    with Bed(Topology(name, "", tuple(Node(mbit, mbit) for mbit in fleet.mbit))) as bed:
-        project = bed.scratch / "project"
-        project.mkdir()
-        shutil.copy(SCRIPT, project)
-        directory = (logs or bed.scratch) / name
-        directory.mkdir(parents=True, exist_ok=True)
-        with BedCluster(bed, encrypts=True) as cluster:
-            cluster.form(LINKS_S)
-            line = cluster.command_line(0, "run", *fleet.script(fleet.steps, fleet.steps))
-            try:
-                greedw = timed([line], project, directory / "greedw.txt")
-            finally:
-                for daemon in cluster.daemons:
-                    shutil.copy(daemon.log_path, directory / f"{daemon.name}.log")
-        line = [*bed.command_prefix(fleet.speeds.index(1)), sys.executable]
-        line += fleet.script(fleet.steps, PEER_STEPS)
-        python = timed([line], project, directory / "python.txt")
-        lines = torchrun_commands(bed, sys.executable, fleet.script(PEER_STEPS, PEER_STEPS))
-        torchrun = timed(lines, project, directory / "torchrun.txt")
+    greedw = run_contender(name, "greedw", fleet.script(fleet.steps, fleet.steps), logs)
+    python = run_contender(name, "python", fleet.script(fleet.steps, PEER_STEPS), logs)
+    torchrun = run_contender(name, "ddp", fleet.script(PEER_STEPS, PEER_STEPS), logs)
     step_s = greedw.step_s(fleet.steps)
     ratio = step_s / fleet.ideal_s()
     peers = (

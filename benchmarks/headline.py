@@ -4,7 +4,7 @@
     python benchmarks/headline.py --series padded-lora --resume
     python benchmarks/headline.py --report
 
-Needs what wall_clock.py and whole_runs.py need, and an idle host for about four hours. A series'
+Needs what wall_clock.py and whole_runs.py need, and an idle host for about five hours. A series'
 commands run in alternation, three times each. Every run is stored in benchmarks/cells as soon as it
 ends, whatever its result, and its output and logs in build/headline. Without ``--resume``, a series
 starts again. headline_chart.py draws the stored runs.
@@ -20,6 +20,7 @@ from contest.cells import Cell, Results, cell_text
 from contest.measurement import Measurement
 from contest.rows import ROWS
 from contest.series import (
+    FLEET,
     LABELS,
     ROUNDS,
     SERIES,
@@ -32,6 +33,7 @@ from contest.series import (
     panels_of,
     series_file,
 )
+from fleets import time_fleet
 from greedw_cli.measuring.bench_train import machine_info
 from greedw_p2p.errors import DaemonError
 from network.bed import prepare_process
@@ -54,6 +56,8 @@ def run_command(command: Command, round_number: int) -> Cell:
     if command.row == SWEEP:
         return time_sweep(command.contender)
     results = Results(OUTPUT / f"round-{round_number}")
+    if command.row == FLEET:
+        return time_fleet(FLEET, command.contender, results.path)
     results.path.mkdir(parents=True, exist_ok=True)
     measurement = Measurement(ROWS[command.row], command.contender, results, sys.executable)
     prepare([measurement])

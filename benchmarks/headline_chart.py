@@ -31,9 +31,9 @@ from report import failed, output_path
 from wall_clock import CELLS
 
 PICTURE: Final = ROOT / "docs" / "headline.svg"
-TITLE: Final = "Time of the whole command, on two machines (shorter is better)"
+TITLE: Final = "Time of the whole command (shorter is better)"
 LEGEND: Final = (
-    "Bars are medians, and lines are ranges. In parentheses: relative to python on the better "
+    "Bars are medians, and lines are ranges. In parentheses: relative to python on the best "
     "machine. A step is the mean of the second half."
 )
 
@@ -160,7 +160,8 @@ def _notes(outcomes: Sequence[Outcome]) -> list[str]:
     commits = ", ".join(sorted({cell.commit or "unknown" for cell in cells}))
     mark = " † Busy host." if any(cell.contention.is_distorting for cell in cells) else ""
     return [
-        "Each machine is one CPU core of the same host, without a GPU. Gradients cross 1 Gbit/s.",
+        "The eight machines sleep per sample, on emulated links from 1,000 to 20 Mbit/s.",
+        "The other panels have two machines: one CPU core each, without a GPU, at 1 Gbit/s.",
         f"Final losses within {LOSS_PERCENT_MAX} %. Commit: {commits}.{mark}",
     ]
 

@@ -16,6 +16,9 @@ from contest.cells import Cell
 from contest.rows import MINILM, PADDED_LORA, REAL_LORA, REBALANCED
 
 SWEEP: Final = "sweep"
+FLEET: Final = "lab-16"
+"""The row of fleets.py in the first panel."""
+
 SIDE_BY_SIDE: Final = "parallel"
 """The reference of the sweep: ``python`` on each machine, without any transfer."""
 
@@ -37,7 +40,7 @@ LABELS: Final = {
 
 
 class Command(NamedTuple):
-    """A contender in a row of wall_clock.py, or in the sweep."""
+    """A contender in a row of wall_clock.py, in the sweep, or in ``FLEET``."""
 
     row: str
     contender: str
@@ -67,6 +70,7 @@ class Panel:
 _LORA: Final = "LoRA on SmolLM2-135M"
 _TORCHRUNS: Final = "ddp", REBALANCED
 PANELS: Final = (
+    Panel(FLEET, FLEET, "Eight unequal machines", "Emulated devices, speeds 1 to 0.2"),
     Panel(SWEEP, SWEEP, "A sweep of six runs", "A small CNN, --on any", (SIDE_BY_SIDE, "ssh")),
     Panel("padded-lora-equal", PADDED_LORA, "Padded texts, equal machines", _LORA, _TORCHRUNS),
     Panel("padded-lora-unequal", PADDED_LORA, "Padded texts, speeds 2:1", _LORA, _TORCHRUNS),

@@ -7,7 +7,16 @@ import pytest
 
 from contest.cells import Cell, Failure, Point
 from contest.rows import ROWS
-from contest.series import PANELS, SERIES, SWEEP, Command, Series, UnusableSeriesError, round_of
+from contest.series import (
+    FLEET,
+    PANELS,
+    SERIES,
+    SWEEP,
+    Command,
+    Series,
+    UnusableSeriesError,
+    round_of,
+)
 from headline import measure, series_table, series_to_measure
 from headline_chart import PICTURE, chart
 from renew import PAGE
@@ -59,13 +68,15 @@ def test_committed_chart_and_table_show_the_committed_runs():
     assert series_table(stored) in PAGE.read_text(encoding="utf-8"), "see headline.py --report"
 
 
-def test_no_panel_has_emulated_devices():
-    for row in (ROWS[panel.row] for panel in PANELS if panel.row != SWEEP):
+def test_only_the_first_panel_has_emulated_devices_and_says_so(cells):
+    assert PANELS[0].row == FLEET
+    assert "Emulated devices" in texts(cells, FLEET)[1]
+    for row in (ROWS[panel.row] for panel in PANELS[1:] if panel.row != SWEEP):
         assert (row.is_emulated, len(row.speeds), row.mbit) == (False, 2, 1000)
 
 
 def test_panels_of_a_series_have_the_same_command_of_python():
-    for panel in (panel for panel in PANELS if panel.row != SWEEP):
+    for panel in (panel for panel in PANELS if panel.row not in {SWEEP, FLEET}):
         shared = ROWS[panel.command("python").row]
         assert shared.script("python") == ROWS[panel.row].script("python")
 
