@@ -31,7 +31,6 @@ def steps_of_ranks():
         (loss(parallel, part) * len(part[0]) * ranks / BATCH).backward()
         optimizer.step()
         yield
-    torch.distributed.destroy_process_group()
 
 
 torch.manual_seed(0)
@@ -55,3 +54,7 @@ for number, _ in enumerate(steps, start=1):
         SECONDS = [0.0] * len(SECONDS)
 with torch.no_grad():
     print(f"held-out {nn.functional.cross_entropy(model(inputs[:1_000]), labels[:1_000]):.6f}")
+if torch.distributed.is_initialized():
+    sys.stdout.flush()
+    torch.distributed.barrier()
+    os._exit(0)  # a rank sometimes hangs while it frees its process group
