@@ -1,7 +1,7 @@
 """Loads a process's program and model once, for its analysis and for each opening of its job."""
 
 import gc
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -43,7 +43,11 @@ class ProgramLoader:
     missing on this machine. All except ``load`` invalidate the replica of an earlier ``open``.
     """
 
-    def __init__(self, host: ProgramHost | None = None) -> None:
+    def __init__(
+        self, host: ProgramHost | None = None, open_program: Callable[[str], Program] = load
+    ) -> None:
+        """``open_program`` returns the program at a path with its data, and keeps the last one."""
+        self._open_program: Final = open_program
         self.host: Final = host or ProgramHost()
         self._recipe: ModelRecipe | None = None
         self._built: tuple[Program, ModelBackend] | None = None
@@ -53,12 +57,17 @@ class ProgramLoader:
         self._own_findings: ProgramFindings | None = None
         """The analysis for this worker's platform, once it has made or adopted one."""
 
+    @property
+    def backend(self) -> ModelBackend | None:
+        """The model, once it has been built."""
+        return None if self._built is None else self._built[1]
+
     def load(self, path: str) -> Program:
         """Import a program and read its data, or run a script up to its first step."""
         if self._built and self._recipe and self._recipe.path == path:
             return self._built[0]
         with explain_device_assertion():
-            return load(path)
+            return self._open_program(path)
 
     def prepare(self, path: str, options: ProgramOptions) -> None:
         """Build the model that a job will probably have, while another machine inspects it."""
@@ -171,7 +180,7 @@ class ProgramLoader:
         if self._recipe is not None:
             gc.collect()  # a module and its hooks form a cycle, and two models may not fit
         self._recipe = recipe
-        program = load(recipe.path)
+        program = self._open_program(recipe.path)
         program.reset()
         model = program.model(recipe.seed)
         with program.watch_files():

@@ -25,6 +25,9 @@ LOCAL_CHECK_STEPS: Final = 2
 """The assumed passes of a worker, in whole steps. A member analyzes and times the job. The worker
 on the script's machine makes only about six passes of two samples."""
 
+THREAD_CHECK_STEPS: Final = 1
+"""The same for a worker thread, which only makes its dry run."""
+
 MOVED_BYTES_PER_US: Final = 3_000
 MOVES_PER_TURN: Final = 4
 """A turn on a GPU moves the weights of both processes to the host and back."""

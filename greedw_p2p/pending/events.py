@@ -39,6 +39,7 @@ class ScriptCalled(Record, frozen=True):
     takes_turns: bool = False
     device_bytes: int = 0
     named: tuple[NodeId, ...] = ()
+    has_thread: bool = False
 
 
 class HandOverRequested(Record, frozen=True):

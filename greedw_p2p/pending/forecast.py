@@ -158,6 +158,8 @@ def _is_solo_step(chosen: ChosenMode, step_ns: int) -> bool:
 
 
 def _loading_loss_us(answers: Answers, call: ScriptCalled, alone_us: int, facts: Facts) -> int:
+    if call.has_thread:
+        return hand_over.THREAD_CHECK_STEPS * alone_us
     times = [one.step_time for one in answers.loaded.values()]
     loss_us = hand_over.loading_loss_us(times, alone_us, has_spare_core=facts.has_spare_core)
     if call.takes_turns:

@@ -292,7 +292,8 @@ class OriginJob:
         for member in self._receivers(facts):
             self._publication.renew_lease(member, facts.now_us)
             effects.append(fx.SendPending(member, message))
-        if answers.loading and self._worker.stage is WorkerStage.ABSENT:
+        needs_process = self._worker.stage is WorkerStage.ABSENT and not self._call.has_thread
+        if answers.loading and needs_process:
             effects.append(fx.KeepImports())
         return effects
 
@@ -355,7 +356,8 @@ class OriginJob:
             if expects_members or not has_worker:
                 return None
         period = facts.now_us // FORECAST_US
-        inputs = period, tuple(answers.loaded), answers.excluded, has_worker, is_training
+        worker = has_worker, self._call.has_thread
+        inputs = period, tuple(answers.loaded), answers.excluded, worker, is_training
         if self.status.forecast is not None and inputs == self._forecast_inputs:
             return self.status.forecast
         self._forecast_inputs = inputs

@@ -24,6 +24,7 @@ from greedw_p2p.description.program_settings import (
     Precision,
     ProgramFindings,
     Regrouping,
+    WeightSummary,
 )
 from greedw_p2p.errors import with_hint
 from greedw_p2p.program_errors import ProgramError, wrap_user_errors
@@ -36,7 +37,7 @@ from greedw_p2p.programs.seeding import (
     seed_of,
 )
 from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
-from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.launch import Argv, LaunchSettings
 from greedw_p2p.shipping.missing_files import MissingFiles
 from greedw_p2p.shipping.relocation import original_text
 
@@ -147,6 +148,9 @@ class Program(ABC):
         self.own_precision: Precision | None = None
         """The choices of a script on this machine, which replace the machine's and the job's."""
 
+        self.known_frozen: WeightSummary | None = None
+        """The summary of the frozen weights, if they are known to be those of the job."""
+
         self.accumulated = AccumulatedBatch()
         """The program's own batch to which the next loss belongs."""
 
@@ -171,7 +175,7 @@ class Program(ABC):
         self.inherited_variables: Final = self.launch.inherited_variables(os.environ)
         """The variables that the program reads from its machine, before it sets any itself."""
 
-        self.argv: Final = self.launch.enter(path)
+        self.argv: Final = self._enter(path)
         seed_future_generators()
         seed_global_generators(seed)
         with self.watch_files():
@@ -187,6 +191,10 @@ class Program(ABC):
         self.metrics = functions.metrics
         self.train: Sequence[Any] = ()
         self.held_out: Sequence[Any] = ()
+
+    def _enter(self, path: Path) -> Argv:
+        """Give this process the program's directory, arguments and variables."""
+        return self.launch.enter(path)
 
     @abstractmethod
     def _load(self, path: Path) -> Functions:

@@ -10,7 +10,7 @@ Rules:
 
 import math
 from collections.abc import Generator, Hashable, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -130,9 +130,10 @@ class TorchBackend:
 
         self._scores_with_gradients = False
         self._written_by_scoring: set[TensorSlot] = set()
+        self._hooks: Final = ExitStack()
         for number, slot in enumerate(dry_run.trained):
             hook = partial(self._on_grad_accumulated, number)
-            slot.tensor.register_post_accumulate_grad_hook(hook)
+            self._hooks.enter_context(slot.tensor.register_post_accumulate_grad_hook(hook))
         # One backward pass finds the gradients that are accumulated in several parts.
         self._backward(self._forward(dry_run.batch, seed)[0], 1.0, None)
         self.state.guard.check()
@@ -140,6 +141,15 @@ class TorchBackend:
         self.untouched_bytes: Final = rows.untouched_bytes
         self.sums.clear()
         del dry_run.batch
+
+    @property
+    def replicated_tensors(self) -> list[Tensor]:
+        """The tensors that the job's state sets besides the trained parameters."""
+        return [slot.tensor for slot in self._dry_run.replicated]
+
+    def remove_hooks(self) -> None:
+        """Return the parameters to their program. No further gradient may be computed."""
+        self._hooks.close()
 
     def set_loss_kind(self, kind: LossKind) -> None:
         """Set how the loss is scaled."""

@@ -131,7 +131,7 @@ def in_fork(function):
 
 class ForkedJob:
     allows_local_sgd, return_step = False, None
-    unread_variables = None
+    unread_variables, has_worker_thread = None, False
 
     def __init__(self, settings, results):
         self.settings, self.steps_read = settings, set()
@@ -168,6 +168,9 @@ class ForkedPendingJob:
 
     def __init__(self, run, recipe):
         self.run, self.recipe = run, recipe
+
+    def allow_thread(self, _recipe):
+        pass
 
     def claim_device(self):
         return True
@@ -287,7 +290,7 @@ class ForkedRun:
         pending.summary = summary
         return True
 
-    def hand_over(self, pending, step, path):
+    def hand_over(self, pending, step, path, _share):
         return pending.hand_over(step, path)
 
     def withdraw(self, pending):

@@ -23,6 +23,8 @@ import json, socket, sys
 from threadpoolctl import threadpool_info
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import decode_request
+from greedw_daemon.worker.process.job_loading import JobLoader
+from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.shared_memory import create_memory
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS
 
@@ -31,7 +33,8 @@ def pools():
 
 ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 loaded = pools()
-JobRunner(create_memory(), theirs, int(sys.argv[1])).handle(decode_request(sys.stdin.buffer.read()))
+loader = JobLoader(int(sys.argv[1]), WorkerResources(), lambda _: None)
+JobRunner(create_memory(), theirs, loader).handle(decode_request(sys.stdin.buffer.read()))
 print(json.dumps([loaded, pools(), PROCESS_DEFAULTS.thread_pool.threads]))
 """
 

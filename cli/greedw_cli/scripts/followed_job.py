@@ -36,6 +36,7 @@ from greedw_cli.jobs.script_waits import (
     result_outage,
 )
 from greedw_cli.scripts.interrupts import interruptible
+from greedw_cli.scripts.local_worker import LocalWorker
 from greedw_cli.scripts.script_clock import JobPace, ScriptClock
 from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
 from greedw_cli.waiting import ROUTINE_S, WaitLine, reporting_wait
@@ -173,6 +174,7 @@ class RemoteJob:
 
         self._alone_since_step: int | None = None
 
+        self.worker = LocalWorker()
         self.return_step: int | None = None
         self.pace: Final = JobPace()
 
@@ -207,6 +209,11 @@ class RemoteJob:
         return self._last_step == self.settings.steps and not self._state.has_failed
 
     @property
+    def has_worker_thread(self) -> bool:
+        """Whether this machine's worker is a thread of the script."""
+        return self.worker.is_thread
+
+    @property
     def unread_variables(self) -> tuple[str, ...] | None:
         """The variables that the job's steps must not read."""
         return self.recipe_summary.unread_variables
@@ -225,7 +232,7 @@ class RemoteJob:
             DaemonError: the job has ended before the step, or has skipped it.
         """
         self._clock.pause()
-        DEVICE_TURN.admit_worker()
+        self.worker.admit()
         self._has_weights = True
         loss = self._wait_for(StepResult.LOSS, step, lambda: self._read_loss(step))
         self._check_not_left()
@@ -262,8 +269,10 @@ class RemoteJob:
     def _stop_for_return(self, step: int) -> None:
         """Stop the job. The script continues from its last state, which is ``step`` or later."""
         self._may_return = self._should_return = False
-        DEVICE_TURN.release()  # the worker may need the whole device to finish its round
-        with contextlib.suppress(DaemonError):  # the job has ended, or the daemon stops it later
+        with (
+            self.worker.with_whole_device(),  # it may need that to finish its round
+            contextlib.suppress(DaemonError),  # the job has ended, or the daemon stops it later
+        ):
             self._client.send(calls.Stop(self._job, "the script continues on its own machine"))
         abandon_job(self._directory, self._job)
         with contextlib.suppress(DaemonError):
@@ -310,13 +319,15 @@ class RemoteJob:
             except CheckpointError:
                 return None
         next_status_s = time.monotonic() + _STATUS_INTERVAL_S
-        while self._files.loss_of(step + 1) is None:
-            DEVICE_TURN.admit_worker()
-            if time.monotonic() > next_status_s:
-                if not self._is_computing(step + 1):
-                    break
-                next_status_s = time.monotonic() + _STATUS_INTERVAL_S
-            time.sleep(_POLL_S)
+        is_known = self._files.loss_of(step + 1) is not None
+        with contextlib.nullcontext() if is_known else self.worker.waiting():
+            while self._files.loss_of(step + 1) is None:
+                self.worker.admit()
+                if time.monotonic() > next_status_s:
+                    if not self._is_computing(step + 1):
+                        break
+                    next_status_s = time.monotonic() + _STATUS_INTERVAL_S
+                time.sleep(_POLL_S)
         return RowLayout.previous_norm(self._row_of(step + 1))
 
     def _is_computing(self, step: int) -> bool:
@@ -416,7 +427,12 @@ class RemoteJob:
     def end(self) -> None:
         """Stop the job if the script has ended its training early."""
         self._clock.pause()
-        self._stop_early()
+        try:
+            self._stop_early()
+            if self._state is not FollowState.KEPT or self.is_trained:
+                self.worker.finish()
+        finally:
+            self.worker.close()
         self._clock.resume()
 
     @property
@@ -430,7 +446,8 @@ class RemoteJob:
         self._last_step = self.settings.steps
         self._note_left()
         with (
-            DEVICE_TURN.released(),
+            contextlib.nullcontext() if self.worker.is_thread else DEVICE_TURN.released(),
+            self.worker.waiting(),
             suppressing_failures(),  # the job has ended, or the daemon stops it later
             reporting_wait(lambda: "the job must finish its current round", is_routine=True),
             self._optional_call(),
@@ -509,9 +526,11 @@ class RemoteJob:
         next_status_s = started_s + (self._usual_wait_s if step > self._steps_done else 0)
         self.notices.poll(self._status)
         outages = OutageTimer()
-        with contextlib.closing(self._wait_line):
-            while (found := read()) is None:
-                DEVICE_TURN.admit_worker()
+        found = read()
+        turn = self.worker.waiting() if found is None else contextlib.nullcontext()
+        with contextlib.closing(self._wait_line), turn:
+            while found is None and (found := read()) is None:
+                self.worker.admit()
                 self.notices.poll(self._status)
                 if time.monotonic() < next_status_s:
                     time.sleep(_POLL_S)

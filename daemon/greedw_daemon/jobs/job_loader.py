@@ -133,13 +133,21 @@ class ActiveJobLoader:
             work = self._follow_announcements(holder)
             self._announced_task = self._tasks.start(work, f"load the announced job {self.job.id}")
 
-    async def load_program(self, main: str, options: ProgramOptions) -> None:
-        """Start the worker, and load a program as for ``LoadProgram``.
+    async def load_program(
+        self, main: str, options: ProgramOptions, thread_socket: Path | None = None
+    ) -> None:
+        """Start the worker or use a script's thread, and load a program as for ``LoadProgram``.
 
         Raises:
             WorkerError, DataSetError: the worker fails, or the program's packages are missing.
         """
         await self._finish_announced()
+        if thread_socket is not None:
+            await self._provide_packages(Path(main).parent)  # for a process that may replace it
+            if self._worker.process is not None:
+                await self._worker.process.stop()
+            self._has_early_imports = False
+            await self._worker.start(PROGRAM, thread_socket)
         await self._load_program(main, options)
 
     async def probe_data(

@@ -1,5 +1,6 @@
 """A job's worker process on this node, with the shared memory and the timing that outlast it."""
 
+from pathlib import Path
 from typing import Final
 
 from greedw_daemon.jobs.context import JobContext
@@ -55,13 +56,13 @@ class JobWorker:
         old_memory.close()
         return self.memory
 
-    async def start(self, kind: str) -> Worker:
-        """Start a process for a job kind; raises WorkerError and DataSetError."""
+    async def start(self, kind: str, thread_socket: Path | None = None) -> Worker:
+        """Start a process for a job kind, or use a thread; raises WorkerError and DataSetError."""
         self.memory = self.memory or JobMemory()
         resources = self.environment.resources if kind == PROGRAM else None
         threads = self._context.worker_threads
         self.process = await Worker.start(
-            self._job, self._listener, self.memory, threads, resources
+            self._job, self._listener, self.memory, threads, resources, thread_socket
         )
         return self.process
 
@@ -115,7 +116,10 @@ class JobWorker:
         if kind != PROGRAM:
             return
         worker.mask(await self._context.programs.secrets_in(main))
-        if values := await self._context.programs.credentials_for(main):
+        values = await self._context.programs.credentials_for(main)
+        if worker.is_thread:  # its script has them already
+            worker.mask(values.values())
+        elif values:
             worker.send(Preload(PROGRAM, credentials=tuple(values.items())))
 
     def use_script_time(self, script_time: StepTime | None) -> None:

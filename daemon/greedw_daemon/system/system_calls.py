@@ -103,6 +103,12 @@ def peer_uid(connection: socket.socket) -> int:
     return int(_PEER_CREDENTIALS.unpack(data)[1])
 
 
+def peer_pid(connection: socket.socket) -> int:
+    """Return the id of the process at the other end of a Unix socket."""
+    data = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+    return int(_PEER_CREDENTIALS.unpack(data)[0])
+
+
 def pidfd_open(process: int) -> int:
     """Return a descriptor that becomes readable when the process exits.
 

@@ -121,7 +121,8 @@ def main() -> None:
     channel = socket.socket(fileno=channel_fd)
     threading.Thread(target=_exit_on_hangup, args=(channel,), daemon=True).start()
     report_compilations(partial(send_message, channel, StageReached(Stage.COMPILING)))
-    runner = JobRunner(memory, channel, threads, resources)
+    loader = JobLoader(threads, resources, partial(send_message, channel))
+    runner = JobRunner(memory, channel, loader)
     try:
         send_message(channel, Started(sys.executable, _other_build(resources)))
         _serve(runner)
@@ -207,15 +208,11 @@ class JobRunner:
     """
 
     def __init__(
-        self,
-        memory_descriptor: int,
-        channel: socket.socket,
-        threads: int = 1,
-        resources: WorkerResources | None = None,
+        self, memory_descriptor: int, channel: socket.socket, loader: JobLoader | None = None
     ) -> None:
         self.inbox: Final = Inbox(channel)
         self._memory_descriptor = memory_descriptor
-        self._loader = JobLoader(threads, resources or WorkerResources(), self._report)
+        self._loader = loader or JobLoader(1, WorkerResources(), self._report)
         self._channel = channel
         self._share_computer: ShareComputer | None = None
         self._opening: OpenJob | ReopenJob | None = None
@@ -244,6 +241,11 @@ class JobRunner:
     def device_loss(self) -> DeviceLost | None:
         """The report that the job's device is unusable, if any. The worker must then exit."""
         return None if self._share_computer is None else self._share_computer.opened.guard.loss
+
+    def close(self) -> None:
+        """Release the job and its shared memory, in a process that outlasts the worker."""
+        self._share_computer = self._state = self._solo = self._initial = None
+        os.close(self._memory_descriptor)
 
     def wait_for_request(self, timeout_s: float) -> None:
         """Return when the daemon sends a request, or after a timeout."""

@@ -287,6 +287,14 @@ class Failed(Record, frozen=True, tag="failed"):
     diagnosis: Diagnosis = NO_DIAGNOSIS
 
 
+class ThreadSettings(Record, frozen=True):
+    """The daemon's first packet to a worker thread. ``lab`` names an emulated machine."""
+
+    loaders: Counter
+    device: Text
+    lab: bytes
+
+
 Report = (
     Started
     | ProgramLoaded
@@ -394,6 +402,11 @@ class Inbox:
         self._channel = channel
         self._queue = deque[Request]()
         self._snapshots: list[tuple[Request, Snapshot]] = []
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether a request has already been read from the socket."""
+        return bool(self._queue)
 
     def take_snapshot(self, request: Request) -> Snapshot | None:
         """Remove and return the snapshot that accompanied a request, if any."""

@@ -100,6 +100,21 @@ class OutdatedState:
             self._is_ignoring = was_ignoring
             self._update_listener()
 
+    @contextmanager
+    def suspended(self) -> Generator[None]:
+        """Return a context in which the tensors have a worker's values, and nothing is watched."""
+        tensors = [tensor for _, tensor in self._locked.values()]
+        note_parameters(are_watched=False)
+        for tensor in tensors:
+            unwatch(tensor, self._use_tensor)
+        try:
+            with self.ignoring_gradients():
+                yield
+        finally:
+            note_parameters(are_watched=self._moments is not None)
+            for tensor in tensors:
+                watch(tensor, self._use_tensor)
+
     def lock(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
         """Watch some tensors, and the optimizer's state."""
         note_parameters(are_watched=True)

@@ -171,6 +171,11 @@ class StepFiles:
         self._copy({(path, use) for path, use in uses if path not in known})
         self._watch_memory_maps()
 
+    @property
+    def has_writes(self) -> bool:
+        """Whether an observed sample or step has written a file."""
+        return bool(self._written)
+
     def poll(self) -> set[str]:
         """Return the paths that have changed since the last call, and add them to ``changed``."""
         found = {path for path, file in self._files.items() if file.update()}

@@ -49,7 +49,7 @@ def admit(
     return Admission(outcomes[0], headroom)
 
 
-def platform_of(recipe: Recipe, directory: Path, *, is_from_0_6: bool = False) -> int:
+def platform_of(recipe: Recipe, directory: Path | None, *, is_from_0_6: bool = False) -> int:
     """Return a checksum of the device type, the dtypes and the package versions."""
     dtypes = [str(one.dtype) for one in recipe.model.parameters()]
     releases = [str(getattr(sys.modules.get(name), "__version__", "")) for name in _FRAMEWORKS]
@@ -95,6 +95,8 @@ def _fits(orders: SamplerOrders, headroom: float) -> bool:
     return _OUTCOME_SAMPLES * headroom >= orders.batch_size
 
 
-def _mismatches(directory: Path) -> list[tuple[str, str]]:
+def _mismatches(directory: Path | None) -> list[tuple[str, str]]:
+    if directory is None:  # the script's own process
+        return []
     found = version_mismatches(read_package_list(directory).imported)
     return [(package.module, version) for package, version in found]

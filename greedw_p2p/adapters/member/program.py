@@ -106,23 +106,11 @@ class ScriptProgram(AdmittedProgram):
             raise ProgramError(f"the script's description cannot be read: {error}") from error
         self.name, self._recipe_summary = launch.name, launch.recipe_summary
         self._start_file = self.directory / os.fsdecode(launch.start_file)
-        working_directory = self.directory / os.fsdecode(launch.working_directory)
-        working_directory.mkdir(parents=True, exist_ok=True)
-        os.chdir(working_directory)
-        self._preloaded_modules = set(sys.modules) - {"__main__"}
-        self._thread = ScriptThread(launch, self.directory)
         self._initial_state: dict[str, Any] | None = None
         """The state of the optimizer and the schedulers, unless it is in the start file."""
 
         with self.wrap_errors("the set-up"):
-            recipe = self._recipe = self._thread.start()
-            if launch.start_file:
-                load_start(recipe, self._start_file)
-                recipe.discover()  # a changed variable may have added a term to the loss
-            else:
-                self._initial_state = copy.deepcopy(optimizer_state_of(recipe.optimization))
-            self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
-            self._recipe_summary.check_hyperparameters(recipe)
+            recipe = self._recipe = self._set_up(launch)
             self.batch_size = recipe.orders.batch_size
             self._guard = MemberGuard(recipe)
             self._terms = TermGuard(recipe.loss, recipe.dry_run)
@@ -160,6 +148,26 @@ class ScriptProgram(AdmittedProgram):
             loss=self._loss,
             optimizer=self._optimizer,
         )
+
+    def _set_up(self, launch: ScriptLaunch) -> Recipe:
+        """Run the script up to its first step, and give it the job's start."""
+        working_directory = self.directory / os.fsdecode(launch.working_directory)
+        working_directory.mkdir(parents=True, exist_ok=True)
+        os.chdir(working_directory)
+        self._preloaded_modules = set(sys.modules) - {"__main__"}
+        self._thread = ScriptThread(launch, self.directory)
+        recipe = self._thread.start()
+        if launch.start_file:
+            load_start(recipe, self._start_file)
+            recipe.discover()  # a changed variable may have added a term to the loss
+        else:
+            self._keep_optimizer_state(recipe)
+        self._recipe_summary.check_structure(recipe)  # the start file can freeze parameters
+        self._recipe_summary.check_hyperparameters(recipe)
+        return recipe
+
+    def _keep_optimizer_state(self, recipe: Recipe) -> None:
+        self._initial_state = copy.deepcopy(optimizer_state_of(recipe.optimization))
 
     @property
     def epoch_samples(self) -> int:
@@ -298,8 +306,11 @@ class ScriptProgram(AdmittedProgram):
             self._guard.forbid_reads(summary.unread_variables)
         if summary.value_names:
             self._layout = RowLayout(summary.value_names, summary.settings.accumulate)
+        self._admission = self._compare_with_script(host)
+
+    def _compare_with_script(self, host: ProgramHost) -> Admission:
         with leaving_member_out(), self.wrap_errors("the first step"):
-            self._admission = admit(self._recipe, summary, host, self.warnings.append)
+            return admit(self._recipe, self._recipe_summary, host, self.warnings.append)
 
     def fits_whole_batches(self) -> bool:
         """Return whether this machine has the memory for ``verify``."""

@@ -191,6 +191,11 @@ def names_of(columns: Sequence[ValueColumn]) -> tuple[str, ...]:
     return GRADIENT_NORM, *(column.name for column in columns)
 
 
+def lacks_outcome(values: Mapping[str, float]) -> bool:
+    """Return whether a step has returned its row, but no outcome in it."""
+    return _HAS_ROW in values and OUTCOME_FIELDS[0] not in values
+
+
 class RowLayout:
     """Encodes and decodes the rows of one job."""
 

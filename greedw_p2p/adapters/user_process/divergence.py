@@ -40,6 +40,7 @@ class Divergence(NamedTuple):
         )
 
 
+NOT_FASTER: Final = Divergence("taken its steps back")
 CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
 NOT_FINITE: Final = Divergence("reached a loss or a gradient that is not finite", is_lasting=True)
 OTHER_SCHEDULE: Final = Divergence.unverified(

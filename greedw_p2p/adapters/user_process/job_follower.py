@@ -32,12 +32,14 @@ from greedw_p2p.adapters.objects.side_effects import assigned, seeded
 from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.step_probe import calibrate_loss_scale
+from greedw_p2p.adapters.recipes.step_values import lacks_outcome
 from greedw_p2p.adapters.recipes.weight_averages import tensors_of, update_now
 from greedw_p2p.adapters.restart.start_state import place_moments
 from greedw_p2p.adapters.script_code.origins import module_of
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.adapters.user_process.divergence import (
     CHANGED_HOOKS,
+    NOT_FASTER,
     OTHER_SCHEDULE,
     Divergence,
     compare_schedule,
@@ -46,6 +48,7 @@ from greedw_p2p.adapters.user_process.kept_states import KeptState
 from greedw_p2p.adapters.user_process.outdated_weights import OutdatedWeights, Rollback
 from greedw_p2p.adapters.user_process.script_errors import suppressing_failures
 from greedw_p2p.adapters.user_process.script_job import ScriptJob
+from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.program_errors import ProgramError
@@ -126,6 +129,9 @@ class JobFollower:
         self.handled_averages: set[int] = set()
         """The averages whose newest update is made or recorded, so the script must omit it."""
 
+        self._damage: Sequence[str] = ()
+        """The inputs that a worker thread has changed for good."""
+
         self._needs_rollback = False
         self._rollback: Rollback | None = None
         """The state from which the gradients of the loaded step can be computed."""
@@ -145,6 +151,12 @@ class JobFollower:
         self._outcomes.prepare(self.step)
         self._record(inputs)
         self._checked_step = self.step
+
+    def share_objects(self) -> SharedObjects:
+        """Return the objects for a worker thread. This follows ``prepare_hand_over``."""
+        objects = SharedObjects(self._recipe, self._inputs, self._outdated.suspended)
+        self._damage = objects.damage
+        return objects
 
     def _record(self, inputs: InputGuard) -> None:
         self._inputs = inputs
@@ -213,8 +225,11 @@ class JobFollower:
         """Make the check by outcome if it is due, once the job has computed the next step."""
         if not self._outcomes.is_pending(self.step):
             return None
+        values = self.job.values_of(self.step + 1)
+        if self.job.has_worker_thread and lacks_outcome(values):
+            return NOT_FASTER  # no other machine has had samples, so none could be compared
         with self._unlocked(), self._outdated.ignoring_gradients():
-            text = self._outcomes.difference(self.step, self.job.values_of(self.step + 1))
+            text = self._outcomes.difference(self.step, values)
         if isinstance(text, Unknown):
             return Divergence.unverified(text.reason)
         if text and self._outcomes.verified_step < self.step:
@@ -456,6 +471,8 @@ class JobFollower:
         The script's inputs have the members' values meanwhile. ``announce`` is called when
         ``loaded_step`` is the step after which the computation starts.
         """
+        if self._damage:
+            raise CheckpointError(f"a step on this machine has changed {self._damage[0]}")
         recipe, optimizer = self._recipe, self._recipe.optimizer
         keeps_gradients = self._outdated.has_gradients and not pending
         rollback = self._rollback if self._needs_rollback else None

@@ -42,6 +42,7 @@ from greedw_p2p.adapters.user_process.pending_guard import (
 )
 from greedw_p2p.adapters.user_process.script_errors import belongs_to_script, suppressing_failures
 from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
+from greedw_p2p.adapters.user_process.shared_objects import exchange_obstacle
 from greedw_p2p.description.program_settings import Precision
 from greedw_p2p.errors import Cause, GreedwError
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError, format_names
@@ -397,8 +398,10 @@ class JobStarts:
         settings = msgspec.structs.replace(role.pending.settings, first_step=step)
         follower = JobFollower(self.recipe, settings, self._on_use, self._abort)
         follower.prepare_hand_over(role.guard.inputs)
+        self._allow_thread(role.pending, role.guard)
         saved = role.saved
-        follower.job = self._run.hand_over(role.pending, saved and saved.step, saved and saved.path)
+        state = saved and saved.step, saved and saved.path
+        follower.job = self._run.hand_over(role.pending, *state, follower.share_objects)
         self._note_start(follower)
         return None
 
@@ -447,6 +450,11 @@ class JobStarts:
         if obstacle:
             self.handle(roles.GaveUp())
             self.reasons.note_change(step, obstacle)
+        else:
+            self._allow_thread(pending, guard)
+
+    def _allow_thread(self, pending: PendingJob, guard: PendingGuard) -> None:
+        pending.allow_thread(None if exchange_obstacle(self.recipe, guard.inputs) else self.recipe)
 
     def _note_start(self, follower: JobFollower) -> None:
         with ExitStack() as unless_followed:

@@ -31,7 +31,7 @@ from greedw_p2p.adapters.restart.worker_copies import is_in_shared_memory
 from greedw_p2p.adapters.script_code.origins import call_stack, package_name
 from greedw_p2p.adapters.user_process import alone_reasons, failures
 from greedw_p2p.adapters.user_process import script_role as roles
-from greedw_p2p.adapters.user_process.divergence import Divergence, divergence_of
+from greedw_p2p.adapters.user_process.divergence import NOT_FASTER, Divergence, divergence_of
 from greedw_p2p.adapters.user_process.job_follower import JobFollower
 from greedw_p2p.adapters.user_process.job_starts import JobStarts
 from greedw_p2p.adapters.user_process.own_loop import OwnLoop
@@ -48,8 +48,6 @@ from greedw_p2p.shipping.hosted_scripts import script_machine
 
 _ZERO_LOSS_MAX: Final = ZERO_LOSS * 2**20
 """Upper bound on the sum of ``ZERO_LOSS`` over the samples of a step."""
-
-_RETURN: Final = Divergence("taken its steps back")
 
 ResultT = TypeVar("ResultT")
 
@@ -196,7 +194,7 @@ class RemoteTraining:
             return
         last = None if self._job is None else self._job.return_step
         if last is not None and self.step >= last:
-            self._diverge(_RETURN)
+            self._diverge(NOT_FASTER)
         if self.step == self._first_step:
             self._diverge(self._follow(lambda _: self._starts.check_workers(self.step)))
         if self._follower is None:
@@ -496,11 +494,11 @@ class RemoteTraining:
                 self._pending = []
                 with self._starts.surviving():
                     self._own.note_change(self.step, divergence, is_ending=is_ending)
-        if divergence is _RETURN:
+        if divergence is NOT_FASTER:
             self._run.explain_alone(alone_reasons.NOT_FASTER)
 
     def _announce(self, follower: JobFollower, why: Divergence) -> None:
-        if why is _RETURN and not follower.is_outdated:
+        if why is NOT_FASTER and not follower.is_outdated:
             print_note(
                 f"after step {self.step:,} the script computes its own steps, because the "
                 "cluster is not faster. It returns to the cluster if that changes"

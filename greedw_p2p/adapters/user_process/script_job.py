@@ -7,6 +7,7 @@ from typing import Protocol
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.user_process.failures import ScriptFailure
+from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.programs.model_file import ModelFile
 from greedw_p2p.snapshot import Snapshot
@@ -28,6 +29,11 @@ class ScriptJob(Protocol):
     @property
     def return_step(self) -> int | None:
         """The step after which the script computes its own steps again, as that is no slower."""
+        ...
+
+    @property
+    def has_worker_thread(self) -> bool:
+        """Whether this machine's worker is a thread of the script."""
         ...
 
     @property
@@ -105,6 +111,10 @@ class PendingJob(Protocol):
     @property
     def is_ready(self) -> bool:
         """Whether it can take over now, and would finish sooner than the script."""
+        ...
+
+    def allow_thread(self, recipe: Recipe | None) -> None:
+        """Note that a worker thread could share a recipe's objects; None if it could not."""
         ...
 
     def claim_device(self) -> bool:
@@ -219,10 +229,17 @@ class ScriptRun(Protocol):
         """Send an examination's result. Return False if the job must be offered again."""
         ...
 
-    def hand_over(self, pending: PendingJob, step: int | None, path: str | None) -> ScriptJob:
+    def hand_over(
+        self,
+        pending: PendingJob,
+        step: int | None,
+        path: str | None,
+        share: Callable[[], SharedObjects],
+    ) -> ScriptJob:
         """Start a job from a saved state, or else from its own start; raises GreedwError.
 
-        The script's turn on a GPU ends with a successful call.
+        ``share`` is called for a worker thread. Without one, the script's turn on a GPU ends with
+        a successful call.
         """
         ...
 

@@ -122,7 +122,8 @@ class ModelDryRun:
             else replicated_slots(self.writes, self.trained)
         )
         self.guarded: Final = self._find_guarded()
-        self.frozen: Final = summarize(slot.tensor for slot in self._find_constants())
+        constants = (slot.tensor for slot in self._find_constants())
+        self.frozen: Final = program.known_frozen or summarize(constants)
         outside = (slot for slot in (*self.trained, *self.replicated) if not slot.is_in_model)
         is_global = any(value is model for _, _, value in program.variables())
         self.has_global_state: Final = is_global or any(outside) or self.writes.initialises

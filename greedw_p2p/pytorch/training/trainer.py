@@ -215,7 +215,9 @@ class Trainer:
 
         if self._recording is not None:
             self._recording.begin_values()
-            if positions and positions.start == self._spec.batch_range(round_number)[0]:
+            first, stop = self._spec.batch_range(round_number)
+            # One of the two may be the script's worker thread, which adds no outcome.
+            if positions and (positions.start == first or positions.stop == stop):
                 self._add_outcome(self._recording, round_number)
         try:
             losses = self.runner.run(round_number, positions, gradient)

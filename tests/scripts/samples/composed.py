@@ -9,7 +9,9 @@ import copy
 import json
 import os
 import random
+import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -28,6 +30,11 @@ np.random.seed(0)  # noqa: NPY002
 POINTS = torch.randn(80, 4)
 penalty = 0.0
 LATE_READS = sorted(one.removeprefix("read-") for one in FEATURES if one.startswith("read-"))
+if IS_PACED := "OWN_STEPS" in os.environ:  # a job takes over, and all machines are equal
+    import fixed_measurements
+
+    fixed_measurements.fix_speeds()
+    fixed_measurements.fix_hand_over(step_s=0)
 
 
 class Points(torch.utils.data.Dataset):
@@ -63,6 +70,8 @@ class Network(nn.Module):
         self.criterion, self.is_detached = nn.CrossEntropyLoss(), "flag" in FEATURES
         self.backbone.requires_grad_(not FEATURES & {"unfreezing", "new-group"})
         self.register_buffer("temperature", torch.ones(()))
+        if "late-weight" in FEATURES:
+            self.large = nn.Parameter(torch.ones(2**21), requires_grad=False)
         self.limit, self.limit_1 = nn.Hardtanh(-99, 99), 99
 
     def forward(self, x, labels):
@@ -122,9 +131,23 @@ class Training:
         return DataLoader(self.data, BATCH, sampler=self.sampler)
 
     def loss(self, batch):
+        if IS_PACED:
+            fixed_measurements.work(0.004 * len(batch["x"]), clock_factor=100)
         if self.shadow is not None:
             self.shadow.update(self.network)
+        if FEATURES & {"late-buffer", "late-weight", "rate-in-loss"}:
+            return self.network(**batch)["loss"] * self.scheduled_factor()
         return self.network(**batch)["loss"] * self.late_factor()
+
+    def scheduled_factor(self):
+        """Use the learning rate, and write to a tensor once it has decayed twice."""
+        rate = self.optimizer.param_groups[0]["lr"]
+        if "rate-in-loss" in FEATURES:
+            return 50 * rate
+        tensor = self.network.large if "late-weight" in FEATURES else self.network.temperature
+        if rate < 0.017:
+            tensor.detach().mul_(1.01)
+        return tensor.flatten()[0].clone()
 
     def late_factor(self):
         """Read variables without naming them, once the learning rate has decayed twice."""
@@ -149,6 +172,14 @@ class Training:
         global penalty  # noqa: PLW0603
         pause(step)
         self.steps_seen += 1
+        if "timer" in FEATURES and step == 9:
+            timer = threading.Timer(600, print)
+            timer.daemon = True
+            timer.start()
+        if "signals" in FEATURES and step == 6:
+            self.watch_groups()
+        if step == int(os.environ.get("HELD_STEP", "0")):
+            hold()
         if "kept-gradient-log" in FEATURES and step == 12 // ACCUMULATE:
             gradients = (one.grad for one in self.network.parameters())
             self.log.append(sum(one.norm().item() for one in gradients if one is not None))
@@ -179,6 +210,17 @@ class Training:
             self.average.update_parameters(self.network)
         return "stop" in FEATURES and step == 11
 
+    def watch_groups(self):
+        """Let a signal handler fail if it sees another optimizer than the script's."""
+
+        def compare(*_):
+            if len(self.optimizer._optimizer_step_post_hooks) < hooks and self.steps_seen < 20:
+                os._exit(3)
+
+        hooks = len(self.optimizer._optimizer_step_post_hooks)
+        signal.signal(signal.SIGALRM, compare)
+        signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
+
     def after_epoch(self, epoch):
         self.log.append(self.held_out_loss())
         torch.save(self.network.state_dict(), self.directory / f"epoch-{epoch}.pt")
@@ -188,6 +230,7 @@ class Training:
             CHANGES[feature](self)
 
     def finish(self):
+        signal.setitimer(signal.ITIMER_REAL, 0)
         tensors = dict(self.network.state_dict())
         if self.average is not None:
             tensors |= self.average.state_dict()
@@ -210,6 +253,13 @@ def pause(step):
     for _ in range(20 + step):
         if os.path.exists(os.environ.get("PACE_FILE", "")):
             time.sleep(0.05)
+
+
+def hold():
+    """Print the process id, and wait until the file ``released`` exists."""
+    print("holding", os.getpid(), flush=True)
+    while not os.path.exists("released"):
+        time.sleep(0.05)
 
 
 def add_group(training):

@@ -19,10 +19,10 @@ def fix_speeds():
     measurements.fix_clock()
 
 
-def work(seconds):
+def work(seconds, clock_factor=1):
     """Take exactly this time. It also passes really, because the daemons time whole rounds."""
     time.sleep(seconds)
-    measurements.advance_clock(seconds)
+    measurements.advance_clock(clock_factor * seconds)
 
 
 def fix_hand_over(step_s=10):
@@ -59,5 +59,5 @@ def fix_hand_over(step_s=10):
 
 
 def _is_decided(pending):
-    lacks_memory = pending._shortage and pending.reason
+    lacks_memory = pending._lacks_memory and pending.reason
     return pending.is_ready or pending.failure or pending.lacks_files or lacks_memory

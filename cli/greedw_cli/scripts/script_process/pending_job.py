@@ -4,8 +4,9 @@ A thread selects and uploads the job's files and then keeps the daemon informed,
 loop makes no call until the hand-over. The thread uses none of the script's objects, and waits for
 a missing daemon or quorum without a limit.
 
-On a CPU, this machine's worker loads beside the script as soon as a gain is likely. On a GPU, it
-loads during the hand-over, in the same turn as its first round.
+This machine's worker is a thread of the script if ``worker_choice.py`` allows that, and opens the
+job during the hand-over. A worker process on a CPU loads beside the script as soon as a gain is
+likely. On a GPU, it loads during the hand-over, in the same turn as its first round.
 """
 
 import contextlib
@@ -22,6 +23,7 @@ from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.host_advice import waiting_advice
 from greedw_cli.scripts.interrupts import interruptible
+from greedw_cli.scripts.local_worker import LocalWorker
 from greedw_cli.scripts.script_clock import ForecastCorrection
 from greedw_cli.scripts.script_process.pending_notices import (
     MemoryShortage,
@@ -30,6 +32,7 @@ from greedw_cli.scripts.script_process.pending_notices import (
 )
 from greedw_cli.scripts.script_process.start_client import start_client
 from greedw_cli.scripts.script_process.submission import JobDraft, PackedJob
+from greedw_cli.scripts.script_process.worker_choice import WorkerChoice
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control import job_calls
 from greedw_daemon.control.client import ControlClient
@@ -41,6 +44,7 @@ from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.run_output import store_alone_reason
 from greedw_daemon.system.measurements import available_bytes
 from greedw_daemon.system.proc_files import anonymous_rss_bytes, peak_rss_bytes
+from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
 from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
 from greedw_p2p.adapters.user_process.failures import (
@@ -50,6 +54,7 @@ from greedw_p2p.adapters.user_process.failures import (
     describe,
     kind_of,
 )
+from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.log.hand_over import LOADING_US, is_worth_loading, is_worthwhile
@@ -61,6 +66,7 @@ from greedw_p2p.shipping.script_files import ScriptUse
 
 _CALL_TIMEOUT_S: Final = 10.0
 _INTERVAL_S: Final = 0.5
+_OPENING_INTERVAL_S: Final = 0.1
 _POLL_S: Final = 0.02
 _TURN_WAIT_S: Final = 5.0
 """Time for a reservation to enter the log."""
@@ -123,6 +129,9 @@ class RemotePendingJob:
         self._shortage: MemoryShortage | None = MemoryShortage.STEPS
         """None if the memory allows a worker. Only the script's steps show that."""
 
+        self._choice: Final = WorkerChoice(directory.read())
+        self.local_worker = LocalWorker()
+        self._thread_socket = b""
         self._request: JobRequest | None = None
         self._reference: bytes | None = None
         """None while the members wait for it; empty if the job's files include it."""
@@ -139,6 +148,8 @@ class RemotePendingJob:
 
         self._thread: threading.Thread | None = None
         self._ended, self._calling = threading.Event(), threading.Lock()
+        self._has_news: Final = threading.Event()
+        self._tending: Final = threading.Lock()
         with contextlib.suppress(DaemonError):  # the thread or a submission reports it
             self._call()
 
@@ -155,6 +166,21 @@ class RemotePendingJob:
         status = self.status
         is_blocked = status.lacks_quorum or (status.may_train and status.must_wait)
         return is_fastest and status.transfer_us > LOADING_US and not is_blocked
+
+    def allow_thread(self, recipe: Recipe | None) -> None:
+        """Note that a worker thread could share a recipe's objects; None if it could not."""
+        self._choice.allow_thread(recipe, self._update.state_bytes)
+
+    @property
+    def _has_thread(self) -> bool:
+        """Whether this machine's worker is or will be a thread."""
+        if self._worker is not WantedWorker.UNWANTED:
+            return bool(self._thread_socket)
+        return self._choice.is_thread(self._progress[1], self.status.forecast)
+
+    @property
+    def _loads_at_hand_over(self) -> bool:
+        return self._update.takes_turns or self._has_thread
 
     def claim_device(self) -> bool:
         """Return whether the script may train now. Otherwise, say which run it waits for."""
@@ -222,6 +248,7 @@ class RemotePendingJob:
             while self._worker is WantedWorker.AWAITED and not (
                 self.failure or self.has_started or self._is_cut_off() or is_done()
             ):
+                self.local_worker.admit()
                 time.sleep(_POLL_S)
 
     def _is_cut_off(self) -> bool:
@@ -241,6 +268,10 @@ class RemotePendingJob:
         if self._worker is WantedWorker.UNWANTED:
             self._shortage = _memory_shortage()
         self._progress = steps_done, max(round(1e6 * step_s), 0)
+
+    @property
+    def _lacks_memory(self) -> MemoryShortage | None:
+        return None if self._has_thread else self._shortage
 
     def note_state(self, step: int, path: str, *, is_published: bool) -> None:
         """Note a saved state from which the job could start."""
@@ -276,28 +307,65 @@ class RemotePendingJob:
         """Whether the job can take over now, and would finish sooner than the script."""
         if not self.status.has_turn or self.status.awaits_members or self.status.lacks_quorum:
             return False
-        if self._update.takes_turns and not self.status.has_worker:
-            return not self._shortage and self._promises_gain(is_loaded=False)
+        if self._loads_at_hand_over and not self.status.has_worker:
+            return not self._lacks_memory and self._promises_gain(is_loaded=False)
         return self.status.has_worker and self._promises_gain()
 
-    def hand_over(self, state: SavedState | None) -> SubmissionReply:
+    def hand_over(
+        self, state: SavedState | None, share: Callable[[], SharedObjects]
+    ) -> SubmissionReply:
         """Start the job from a saved state, or else from its own start; raises GreedwError."""
-        DEVICE_TURN.release()
         try:
-            self._await_worker()
-            return start_client(self._directory).send(job_calls.HandOver(self.id, state))
+            if state is not None and self._has_thread:
+                self._open_thread(share())
+            with self.local_worker.with_whole_device():
+                self._await_worker()
+                return start_client(self._directory).send(job_calls.HandOver(self.id, state))
         except Exception:
             self.withdraw()  # the worker may have the device
             DEVICE_TURN.take()
             raise
 
-    def _await_worker(self) -> None:
-        """Let this machine's worker load in its turn, and end the calls; raises DaemonError."""
-        if self._update.takes_turns and (forecast := self.status.forecast) is not None:
+    def _open_thread(self, objects: SharedObjects) -> None:
+        """Let a worker thread open the job. If it cannot, leave that to a process."""
+        from greedw_daemon.worker.thread import WorkerThread  # noqa: PLC0415 - takes 0.2 s
+
+        forecast, draft = self.status.forecast, self._draft
+        if forecast is None or draft is None:
+            return
+        thread = WorkerThread(self._directory.path, objects, forecast.data_digest, draft.unrecorded)
+        self.local_worker = LocalWorker(thread)
+        with self._tending:  # no call may ask for a worker without it
+            self._thread_socket = os.fsencode(thread.path)
+        with self.local_worker.waiting():
+            self._load_now(lambda: bool(self.status.refusal))
+        if not self.status.has_worker:
+            self.local_worker.close()
+            self._choice.allow_thread(None, 0)
+            self._forget_thread()
+
+    def _forget_thread(self) -> None:
+        """Make the daemon discard the thread's refusal; raises DaemonError."""
+        with self._tending:
+            self._worker, self._thread_socket = WantedWorker.UNWANTED, b""
+            self._call()
+            self._worker = WantedWorker.AWAITED
+
+    def _load_now(self, has_failed: Callable[[], bool] = bool) -> None:
+        """Stand still until this machine's worker has loaded the job."""
+        if (forecast := self.status.forecast) is not None:
             limit_s = _LOADING_S_MIN + _LOADING_FACTOR * forecast.loading_loss_us / 1e6
             deadline_s = time.monotonic() + limit_s
             self._worker = WantedWorker.AWAITED
-            self._wait_until(lambda: self.status.has_worker or time.monotonic() > deadline_s)
+            self._has_news.set()
+            self._wait_until(
+                lambda: self.status.has_worker or has_failed() or time.monotonic() > deadline_s
+            )
+
+    def _await_worker(self) -> None:
+        """Let this machine's worker load unless it has, and end the calls; raises DaemonError."""
+        if not self.status.has_worker:
+            self._load_now()
         self._end_calls()
         if self.failure:
             is_lasting = self.failure.kind is FailureKind.LASTING
@@ -329,6 +397,7 @@ class RemotePendingJob:
     def withdraw(self) -> None:
         """End the job, also if the members have started it."""
         self.close()
+        self.local_worker.close()
         with contextlib.suppress(DaemonError):  # the daemon also sees the end of the script
             self._client.send(job_calls.WithdrawPendingJob(self.id))
 
@@ -343,11 +412,12 @@ class RemotePendingJob:
     def _end_calls(self) -> None:
         with self._calling:
             self._ended.set()
+            self._has_news.set()
             self._notices.end_progress()
 
     def memory_obstacle(self) -> str:
         """Return why a worker would not fit beside the script; empty if it would."""
-        shortage = None if self.status.has_worker else _memory_shortage()
+        shortage = None if self.status.has_worker or self._has_thread else _memory_shortage()
         return "" if shortage is None else shortage.value.format(machine=self.status.machine)
 
     # -- the thread -------------------------------------------------------------------------------
@@ -363,7 +433,7 @@ class RemotePendingJob:
                     self._tend_unless_down(draft, packed)  # also if it has ended, for an export
                 finally:
                     _READING_FILES.release()
-                while not self._ended.wait(_INTERVAL_S):
+                while self._wait_for_next_call():
                     self._tend_unless_down(draft, packed)
         except Exception as error:  # noqa: BLE001 - the script's loop reports it, and continues
             if draft.has_start_file and self._ended.is_set():  # ``close`` has removed that file
@@ -373,12 +443,19 @@ class RemotePendingJob:
             kind = FailureKind.LASTING if is_chosen else FailureKind.TEMPORARY
             self.failure = ScriptFailure(describe(error), kind, time.thread_time())
 
+    def _wait_for_next_call(self) -> bool:
+        """Return False once the calls have ended."""
+        self._has_news.wait(_OPENING_INTERVAL_S if self._thread_socket else _INTERVAL_S)
+        self._has_news.clear()
+        return not self._ended.is_set()
+
     def _tend_unless_down(self, draft: JobDraft, packed: PackedJob) -> None:
         try:
             if self._request is None:
                 self._upload(packed)
                 draft.close()
-            self._tend(packed)
+            with self._tending:
+                self._tend(packed)
         except DaemonError as error:
             if kind_of(error) is not FailureKind.OUTAGE:
                 raise
@@ -407,7 +484,7 @@ class RemotePendingJob:
         status = self.status
         if status.forecast is not None and not (status.loading or status.absent):
             self.correction.observe(status.forecast.step_us, status.forecast.alone_us)
-        if status.refusal:
+        if status.refusal and not self._thread_socket:  # a process may succeed
             causes = status.refusal_causes
             is_temporary = any(cause.is_temporary for cause in causes)
             kind = FailureKind.TEMPORARY if is_temporary else FailureKind.LASTING
@@ -435,8 +512,12 @@ class RemotePendingJob:
     def _call(self) -> None:
         (steps_done, step_us), state = self._progress, self._state
         request, reference = self._request, self._reference
+        has_thread = self._has_thread
         update = replace(
             self._update,
+            takes_turns=self._update.takes_turns and not has_thread,
+            has_thread=has_thread,
+            thread_socket=self._thread_socket,
             steps_done=steps_done,
             step_us=step_us,
             state=state,
@@ -459,7 +540,7 @@ class RemotePendingJob:
 
     def _choose_worker(self) -> None:
         status = self.status
-        if self._worker is WantedWorker.AWAITED or self._update.takes_turns:
+        if self._worker is WantedWorker.AWAITED or self._loads_at_hand_over:
             return
         if self._worker is WantedWorker.UNWANTED:
             is_promising = status.may_gain or self._promises_gain(is_loaded=False)
@@ -494,7 +575,7 @@ class RemotePendingJob:
         if forecast is None or self._worker is not WantedWorker.UNWANTED or status.awaits_members:
             return ""
         if self._promises_gain(is_loaded=False):
-            shortage = self._shortage  # the script's thread changes it
+            shortage = self._lacks_memory  # the script's thread changes it
             if shortage is None:
                 return ""
             return self._notices.explain_memory(status, shortage)

@@ -44,6 +44,7 @@ from greedw_p2p.adapters.restart.own_states import expected_bytes
 from greedw_p2p.adapters.user_process.alone_reasons import UNSENT
 from greedw_p2p.adapters.user_process.failures import JOB_MAY_STAY, warning_on_failure
 from greedw_p2p.adapters.user_process.script_job import PendingJob
+from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
 from greedw_p2p.description.program_settings import OWN_STATE, REFERENCE_BYTES_MAX
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.ids import JobId
@@ -302,13 +303,18 @@ class TrainingCall:
         pending.complete(summary, self._submission().recorded_use())
         return True
 
-    def hand_over(self, pending: PendingJob, step: int | None, path: str | None) -> RemoteJob:
+    def hand_over(
+        self,
+        pending: PendingJob,
+        step: int | None,
+        path: str | None,
+        share: Callable[[], SharedObjects],
+    ) -> RemoteJob:
         """Start a job from a saved state, or else from its own start; raises GreedwError."""
         assert isinstance(pending, RemotePendingJob)
         assert pending.summary is not None, "the job has been offered"
-        reply = pending.hand_over(
-            None if step is None else SavedState(step, os.fsencode(path or ""))
-        )
+        state = None if step is None else SavedState(step, os.fsencode(path or ""))
+        reply = pending.hand_over(state, share)
         try:
             return self._follow(pending, pending.summary, step, reply)
         except Exception:
@@ -561,6 +567,7 @@ class TrainingCall:
             contents = run_events.JobContents(pack(summary), pending.program)
         self._directory.record(run_events.HandedOver(pending.id, contents))
         job = RemoteJob(self._directory, pending.id, summary, pending.program)
+        job.worker = pending.local_worker
         self.adopt(job)
         self._forecast_us = 0 if (known := pending.status.forecast) is None else known.step_us
         job.notices.step_limit = reply.step_limit

@@ -51,6 +51,11 @@ class JobActions:
         self._worker_task: asyncio.Task[None] | None = None
         self._running: set[asyncio.Task[None]] = set()
 
+    def use_thread(self, socket: bytes) -> None:
+        """Let the script's thread be the worker that the script is about to ask for."""
+        if self._worker_task is None:
+            self._loader.thread_socket = Path(os.fsdecode(socket)) if socket else None
+
     def perform(self, effect: fx.JobAction) -> None:
         """Perform an effect, or begin to."""
         match effect:
@@ -99,6 +104,7 @@ class JobActions:
     def _stop_worker(self) -> None:
         if self._worker_task is not None:
             self._worker_task.cancel()
+        self._worker_task = None
         self._loader = PendingLoader(self._job, self._services)
         self._services.jobs.discard_pending(self._job)
 

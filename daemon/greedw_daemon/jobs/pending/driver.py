@@ -114,7 +114,10 @@ class PendingJobs:
             takes_turns=update.takes_turns,
             device_bytes=update.device_bytes,
             named=update.named,
+            has_thread=update.has_thread,
         )
+        if origin is not None and update.wants_worker:
+            self._actions_of(update.job).use_thread(update.thread_socket)
         self._post(update.job, call)
         origin = self._node.origin(update.job)
         status = self._status(update, OriginStatus() if origin is None else origin.status)
@@ -204,7 +207,11 @@ class PendingJobs:
             nodes = () if status.loading else known.plan.chosen.worth_excluding
             names = tuple(sorted(known.plan.names[node] for node in nodes))
             details = known.loading_loss_us, names, known.shared_us
-            forecast = Forecast(known.step_us, known.alone_us, reply, *details)
+            spec = known.plan.offered
+            findings = spec.program and spec.program.findings
+            platform = findings.platform if findings and not findings.is_partial else 0
+            analysis = platform, spec.data_digest.hex()
+            forecast = Forecast(known.step_us, known.alone_us, reply, *details, *analysis)
         is_idle = ledger.running_job is None
         order = [one.spec.id for one in (ledger.running_job, *ledger.waiting_jobs) if one]
         return PendingStatus(

@@ -1,6 +1,7 @@
 """Performs the requests to a pending job's worker."""
 
 import json
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -25,6 +26,9 @@ class PendingLoader:
         self._job = job
         self._services = services
         self._main = ""
+        self.thread_socket: Path | None = None
+        """The socket of the script's worker thread, until the first request has used it."""
+
         self._spec: JobSpec | None = None
 
     async def perform(self, request: fx.WorkerRequest) -> ev.WorkerEvent:
@@ -52,7 +56,8 @@ class PendingLoader:
                 message = JobExpected(self._job, PROGRAM, None, digest, request.program_bytes)
                 programs = self._services.context.programs
                 self._main = await programs.prepare_announced(message, assignment.origin)
-            await loader.load_program(self._main, options)
+            thread_socket, self.thread_socket = self.thread_socket, None
+            await loader.load_program(self._main, options, thread_socket)
         return ev.SetUpFinished()
 
     async def _probe(self, probe: fx.ProbeJob) -> ev.Probed:

@@ -27,6 +27,8 @@ class PendingUpdate(msgspec.Struct, frozen=True):
         steps_left: the script's remaining steps; 0 if they are unknown.
         device: the identity of the script's GPU; empty for the CPU.
         named: the value of ``JobSpec.named_nodes``.
+        has_thread: whether this machine's worker will be a thread of the script.
+        thread_socket: the path at which that thread waits for the daemon, once it does.
     """
 
     job: JobIdField
@@ -45,6 +47,8 @@ class PendingUpdate(msgspec.Struct, frozen=True):
     steps_left: Counter = 0
     device: str = ""
     named: tuple[NodeId, ...] = ()
+    has_thread: bool = False
+    thread_socket: bytes = b""
 
 
 class Forecast(msgspec.Struct, frozen=True):
@@ -61,6 +65,12 @@ class Forecast(msgspec.Struct, frozen=True):
 
     shared_us: int = 0
     """The time of a shared step, also if the job would leave the steps to one machine."""
+
+    platform: int = 0
+    """The platform for which a worker has completely analyzed the job; 0 if there is none."""
+
+    data_digest: str = ""
+    """That of the worker's spec, in hexadecimal."""
 
 
 class MachineForecast(msgspec.Struct, frozen=True):

@@ -28,6 +28,7 @@ from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.hosting.masking import CredentialMask
 from greedw_daemon.worker.hosting.output import WorkerOutput
 from greedw_daemon.worker.hosting.process import ProcessExit, interpreter_error, spawn
+from greedw_daemon.worker.hosting.thread import WorkerThreadHandle
 from greedw_daemon.worker.messages import (
     LOSSES_MAX,
     ChangeMode,
@@ -147,6 +148,8 @@ STDERR_TAIL_LINES_MAX: Final = 20
 _PACKETS_PER_WAKE: Final = 64
 """Maximum number of packets handled before control returns to the event loop."""
 
+_THREAD_ENDED: Final = "the worker thread has ended with its script, or has left it"
+
 Reply = Started | ProgramLoaded | DataProbed | JobOpened | ShareTimed
 ReplyT = TypeVar("ReplyT", Started, ProgramLoaded, DataProbed, JobOpened, ShareTimed)
 
@@ -170,8 +173,9 @@ class Worker:
         memory: JobMemory,
         threads: int,
         resources: WorkerResources | None,
+        thread_socket: Path | None = None,
     ) -> None:
-        """Spawn the process. ``start`` also waits until it is ready.
+        """Spawn the process, or connect to a thread. ``start`` also waits until it is ready.
 
         Raises:
             OSError: if the host has no descriptors, processes or memory left.
@@ -220,11 +224,11 @@ class Worker:
             opened.callback(os.close, self._stderr)
             child_ends.callback(os.close, stderr)
             descriptors = child_channel.fileno(), memory.descriptor, stderr
-            self._process = spawn(*descriptors, threads, resources)
-            opened.callback(self._process.wait)
-            opened.callback(self._process.kill)
-            self._pidfd = pidfd_open(self._process.pid)
-            opened.callback(os.close, self._pidfd)
+            self._process, self._pidfd = (
+                _start_process(opened, descriptors, threads, resources)
+                if thread_socket is None
+                else _connect_thread(opened, descriptors, thread_socket, resources)
+            )
             self._descriptors = opened.pop_all()
         self._channel.settimeout(0)
         os.set_blocking(self._stderr, False)
@@ -240,6 +244,7 @@ class Worker:
         memory: JobMemory,
         threads: int = 1,
         resources: WorkerResources | None = None,
+        thread_socket: Path | None = None,
     ) -> Self:
         """Start a job's worker and wait until it is ready. Only the job's id is needed.
 
@@ -249,6 +254,7 @@ class Worker:
             memory: new shared memory, or the shared memory of a worker that has died.
             threads: number of compute threads; 0 means ``auto``.
             resources: the worker's resources, if it runs a program.
+            thread_socket: the socket of a script's worker thread, which replaces a process.
 
         Raises:
             WorkerError: if the process does not start, or would run another version.
@@ -259,7 +265,7 @@ class Worker:
             installation = installation_of_process()
             if installation.has_changed():
                 raise WorkerError(installation.refusal_message(), cause=Cause.NEEDS_RESTART)
-            worker = cls(job, listener, memory, resolve_threads(threads), resources)
+            worker = cls(job, listener, memory, resolve_threads(threads), resources, thread_socket)
         except OSError as error:
             if configured.python is not None and error.filename == configured.python:
                 raise interpreter_error(
@@ -278,12 +284,16 @@ class Worker:
             worker.kill()
             raise
         except WorkerError as error:
-            if configured.python is None:
+            if configured.python is None or worker.is_thread:
                 raise
             last_line = error.detail.strip().rpartition("\n")[2] or str(error)
             raise interpreter_error(configured.python, f"cannot run greedw: {last_line}") from error
         log.info("worker started", job=job, python=started.python)
-        if configured.python is not None and started.build != installation.running:
+        if (
+            configured.python is not None
+            and not worker.is_thread
+            and started.build != installation.running
+        ):
             await worker.stop()
             problem = f"has greedw {started.build}, and this daemon runs {installation.running}"
             raise interpreter_error(configured.python, problem)
@@ -424,6 +434,11 @@ class Worker:
     def pid(self) -> int:
         """The process id."""
         return self._process.pid
+
+    @property
+    def is_thread(self) -> bool:
+        """Whether the worker is a thread of its script."""
+        return isinstance(self._process, WorkerThreadHandle)
 
     @property
     def has_ended(self) -> bool:
@@ -613,10 +628,9 @@ class Worker:
 
     def _report_exit(self) -> None:
         lines = self._stderr_tail.decode(errors="replace").splitlines()[-STDERR_TAIL_LINES_MAX:]
-        process_exit = ProcessExit(self._process.returncode, "\n".join(lines))
-        failure = self._failure or _Failure(
-            f"the worker process {process_exit}", process_exit.last_lines
-        )
+        process_exit = ProcessExit(self._process.returncode or 0, "\n".join(lines))
+        problem = _THREAD_ENDED if self.is_thread else f"the worker process {process_exit}"
+        failure = self._failure or _Failure(problem, process_exit.last_lines)
         if not self._is_stopping and not self._fail_pending_replies(failure.error()):
             self._is_stopping = True
             self._listener.on_exit(failure.reason(), failure.diagnosis, has_raised=self.has_raised)
@@ -634,6 +648,33 @@ class Worker:
         for reply_future in waiting:
             reply_future.set_exception(error)
         return bool(waiting)
+
+
+def _start_process(
+    opened: ExitStack,
+    descriptors: tuple[int, int, int],
+    threads: int,
+    resources: WorkerResources | None,
+) -> tuple[subprocess.Popen[bytes], int]:
+    """Return a new process, and a descriptor that is readable after its exit."""
+    process = spawn(*descriptors, threads, resources)
+    opened.callback(process.wait)
+    opened.callback(process.kill)
+    pidfd = pidfd_open(process.pid)
+    opened.callback(os.close, pidfd)
+    return process, pidfd
+
+
+def _connect_thread(
+    opened: ExitStack,
+    descriptors: tuple[int, int, int],
+    path: Path,
+    resources: WorkerResources | None,
+) -> tuple[WorkerThreadHandle, int]:
+    """Do the same for a script's thread, whose output is the script's."""
+    thread = WorkerThreadHandle(path, *descriptors[:2], resources or WorkerResources())
+    opened.callback(thread.close)
+    return thread, thread.fileno()
 
 
 def _needs_snapshot(report: Report) -> bool:

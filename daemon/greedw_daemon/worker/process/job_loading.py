@@ -65,7 +65,7 @@ from greedw_p2p.jobs.job import DataSetInfo, Gradient
 from greedw_p2p.jobs.model_labels import pop_cached_labels
 from greedw_p2p.jobs.replica import MeteredReplica, Replica
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
-from greedw_p2p.limits import TEXT_CHARS_MAX
+from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX, TEXT_CHARS_MAX
 from greedw_p2p.loading import registry
 from greedw_p2p.passes.meter import WorkMeter
 from greedw_p2p.plan.mode_records import StepTime
@@ -248,30 +248,37 @@ class JobLoader:
     def _programs(self) -> "ProgramLoader":
         # Imported late, because a built-in job's start must not wait for these modules.
         from greedw_daemon.worker.process.micro_batches.loader_pool import LoaderPool  # noqa: PLC0415
-        from greedw_p2p.loading.program_loader import ProgramLoader  # noqa: PLC0415
 
         if self._loaders:
             self._host.make_reader = partial(LoaderPool, max_loaders=self._loaders)
         self._free_bytes = available_bytes()
+        return self._create_programs()
+
+    def _create_programs(self) -> "ProgramLoader":
+        from greedw_p2p.loading.program_loader import ProgramLoader  # noqa: PLC0415
+
         return ProgramLoader(self._host)
 
     def _load(self, path: str) -> None:
         """Import a program or run a script's set-up, unless that has been done."""
         self._report(StageReached(Stage.IMPORTING))
         if Path(path).name == SCRIPT_FILE and not self._is_isolated:
-            from greedw_daemon.worker.process.script_isolation import isolate_script  # noqa: PLC0415
-
-            directory = Path(path).absolute().parent
-            state_dir = _machine_directory(directory.parents[2])
-            DEVICE_TURN.open(state_dir, self._keep_alive)
-            WEIGHT_FILE.open(open_shared_file(state_dir / USERS_FILE), state_dir)
-            isolate_script(directory)
+            self._isolate(Path(path).absolute().parent)
             self._is_isolated = True
         with stoppable_children():
             self._programs.load(path)
         self._report(StageReached(Stage.CHECKING))
 
-    def _keep_alive(self, waited_s: float) -> None:
+    def _isolate(self, directory: Path) -> None:
+        """Prepare this process for the script in a program's directory."""
+        from greedw_daemon.worker.process.script_isolation import isolate_script  # noqa: PLC0415
+
+        state_dir = _machine_directory(directory.parents[2])
+        DEVICE_TURN.open(state_dir, self.keep_alive)
+        WEIGHT_FILE.open(open_shared_file(state_dir / USERS_FILE), state_dir)
+        isolate_script(directory)
+
+    def keep_alive(self, waited_s: float) -> None:
         """Keep the watchdog from counting a wait for the device as a stall."""
         if (now_ns := time.perf_counter_ns()) - self._keepalive_ns > 500 * KEEPALIVE_US:
             self._keepalive_ns = now_ns
@@ -292,13 +299,16 @@ class JobLoader:
     def _begin_loading(self, kind: str) -> None:
         """Set the number of compute threads, and report the stage."""
         DEVICE_TURN.take()
+        self._limit_threads(kind)
+        self._report(StageReached(Stage.LOADING))
+
+    def _limit_threads(self, kind: str) -> None:
         threads = self._threads
         # Environment variables limit most libraries, including numba. This call also limits a BLAS
         # that ignores those variables. Each of greedw's threads may call that BLAS.
         threadpoolctl.threadpool_limits(threads if kind == kinds.PROGRAM else 1)
         if PROCESS_DEFAULTS.thread_pool.threads != threads:
             PROCESS_DEFAULTS.thread_pool = ThreadPool(threads, lambda: RunQueueWait().total_ns)
-        self._report(StageReached(Stage.LOADING))
 
     def _open_checked(self, spec: JobSpec) -> Replica:
         """Return a job's replica, after checking a program's memory and packages."""
@@ -306,7 +316,9 @@ class JobLoader:
             return self._open_replica(spec)
         from greedw_p2p.shipping import packages  # noqa: PLC0415 - takes 0.1 s
 
-        gc.collect()  # free an earlier model or replica
+        # A script has one model, and a full collection in its process takes up to a second.
+        if spec.script is None or spec.state_bytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:
+            gc.collect()  # free an earlier model or replica
         check_vectors(spec, lambda: max(self._free_bytes, available_bytes()))
         self._warnings.insert(0, packages.check_installed(directory := Path(spec.data_dir).parent))
         with packages.naming_indirect_packages(directory):

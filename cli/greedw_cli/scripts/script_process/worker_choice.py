@@ -1,0 +1,57 @@
+"""The rule that makes this machine's worker a thread of the script, or else a process.
+
+The worker is a thread if it can take turns with the script and loses nothing by that:
+
+1. A turn separates their steps (``exchange_obstacle``), and the script runs no other thread.
+2. Another machine has analyzed the job for this platform, which a thread cannot do.
+3. A second copy of the trained state fits beside the script's. A process can move one off the GPU.
+4. A step is long compared with the script's own work for it, which a process would overlap.
+5. A round is one step. With ``--fastest``, a turn could delay the script's signals for minutes.
+"""
+
+import os
+from typing import Final
+
+from greedw_cli.scripts.local_worker import has_other_threads
+from greedw_daemon.jobs.pending.records import Forecast
+from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.system.measurements import available_bytes
+from greedw_p2p.adapters.member.admission import platform_of
+from greedw_p2p.adapters.recipes.recipe import Recipe
+from greedw_p2p.programs.device_turn import DEVICE_TURN, TURNS_VARIABLE
+
+_STEP_US_MIN: Final = 200_000
+_STATE_COPIES: Final = 4
+"""The worker's state, its gradients and sums, and as much again for the script's evaluations."""
+
+
+class WorkerChoice:
+    """The choice for one pending job. It is a process until ``allow_thread``."""
+
+    def __init__(self, record: RunRecord) -> None:
+        self._is_fastest: Final = bool(record.job_options.get("fastest"))
+        self._platform: int | None = None
+        """The script's platform, if its objects and its memory allow a thread."""
+
+    def allow_thread(self, recipe: Recipe | None, state_bytes: int) -> None:
+        """Apply the conditions that need the script's thread. None stands for an obstacle."""
+        if recipe is None or self._is_fastest or has_other_threads() or not _fits(state_bytes):
+            self._platform = None
+        else:
+            self._platform = platform_of(recipe, None)
+
+    def is_thread(self, step_us: int, forecast: Forecast | None) -> bool:
+        """Return the choice. An unknown step time and a missing analysis count for a thread."""
+        if self._platform is None or 0 < step_us < _STEP_US_MIN:
+            return False
+        return forecast is None or forecast.platform == self._platform
+
+
+def _fits(state_bytes: int) -> bool:
+    needed_bytes = _STATE_COPIES * state_bytes
+    if not DEVICE_TURN.is_claimed:
+        return needed_bytes <= available_bytes()
+    memory = DEVICE_TURN.memory()
+    if memory is None or os.environ.get(TURNS_VARIABLE) == "1":
+        return False
+    return needed_bytes <= memory.own_bytes + memory.spare_bytes - memory.needed_bytes

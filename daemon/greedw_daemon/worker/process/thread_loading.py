@@ -1,0 +1,81 @@
+"""Job loading in a script's worker thread, which must leave the script's process as it is."""
+
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from greedw_daemon.worker.messages import ProbeData, Report
+from greedw_daemon.worker.process.job_loading import JobLoader
+from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.adapters.member.thread_program import ThreadProgram
+from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
+from greedw_p2p.description.program_settings import ProgramOptions
+from greedw_p2p.jobs.job import DataSetInfo
+from greedw_p2p.loading.program_loader import ProgramLoader
+from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.programs.program import Program
+from greedw_p2p.pytorch.torch_backend import TorchBackend
+
+
+class ThreadJobLoader(JobLoader):
+    """Opens the job of the script around it, with another machine's analysis."""
+
+    def __init__(
+        self,
+        objects: SharedObjects,
+        data_digest: str,
+        resources: WorkerResources,
+        report: Callable[[Report], None],
+    ) -> None:
+        """``data_digest`` is that of the other machines' specs, in hexadecimal."""
+        super().__init__(1, resources, report)
+        self._objects: Final = objects
+        self._data_digest: Final = data_digest
+
+    @property
+    def _backend(self) -> TorchBackend | None:
+        backend = self._programs.backend
+        assert isinstance(backend, TorchBackend | None), "a script has a PyTorch model"
+        return backend
+
+    def open_data(self, request: ProbeData) -> DataSetInfo:
+        """Adopt the analysis; raises ProgramError unless that gives the other machines' job."""
+        options = request.options
+        if not isinstance(options, ProgramOptions) or options.analysis is None:
+            raise ProgramError("no other machine has analyzed the job")
+        # The guards have compared these weights, and the script may have changed unused ones.
+        self._programs.load(request.data_dir).known_frozen = options.analysis.frozen
+        info = super().open_data(request)
+        assert self._backend is not None, "the model has been built"
+        if not self._objects.are_copied(self._backend.replicated_tensors):
+            raise ProgramError("the job's state has tensors that the script would share")
+        if info.digest.hex() != self._data_digest:
+            raise ProgramError("the script's variables have changed since its set-up")
+        return info
+
+    def begin_turn(self) -> None:
+        """Keep the script's writes since the previous turn from counting as a step's."""
+        if self._backend is not None:
+            self._backend.state.guard.accept()
+
+    def close(self) -> None:
+        """End the loader processes, and remove the hooks from the script's parameters."""
+        self._host.close_job()
+        if self._backend is not None:
+            self._backend.remove_hooks()
+
+    def _create_programs(self) -> ProgramLoader:
+        @cache
+        def load(path: str) -> Program:
+            program = ThreadProgram(Path(path), self._objects, self._host)
+            program.read_data()
+            return program
+
+        return ProgramLoader(self._host, load)
+
+    def _isolate(self, directory: Path) -> None:
+        """Do nothing, because the process belongs to the script."""
+
+    def _limit_threads(self, kind: str) -> None:
+        """Keep the script's number of threads, which determines the rounding of its own steps."""
