@@ -169,7 +169,7 @@ class ForkedPendingJob:
     def __init__(self, run, recipe):
         self.run, self.recipe = run, recipe
 
-    def allow_thread(self, _recipe):
+    def consider_thread(self, _recipe, _obstacle):
         pass
 
     def claim_device(self):

@@ -25,16 +25,16 @@ FRAMEWORKS = {"loop": "torch", "lightning": "lightning", "trainer": "transformer
 class Run:
     """A run of ``composed.py`` with a hand-over, beside its run with python."""
 
-    def __init__(self, start_greedw, daemon, framework, *features, held_step=0):
+    def __init__(self, start_greedw, daemon, framework, *features):
         if not find_spec(FRAMEWORKS[framework]):
             pytest.skip("pip install -r tests/frameworks.txt")
         self._daemon = daemon
         self._start = start_greedw
         self._known_log = len(daemon.log())
-        self._reference = Reference.start("composed.py", "alone", framework, *features)
-        variables = "--env", f"OWN_STEPS={OWN_STEPS}", "--env", f"HELD_STEP={held_step}"
+        unheld = (one for one in features if one != "held")
+        self._reference = Reference.start("composed.py", "alone", framework, *unheld)
         self.output = ""
-        self.view(*variables, "composed.py", "out", framework, *features)
+        self.view("composed.py", "out", framework, "paced", *features)
 
     def view(self, *words):
         state = "--state-dir", self._daemon.state_dir
@@ -59,15 +59,17 @@ class Run:
         assert_same_files(Path("out"), Path("alone"), tolerance=1e-4)
 
     @property
+    def log(self):
+        return self._daemon.log()[self._known_log :]
+
+    @property
     def workers(self):
         """The kinds of the workers that the script's machine has started."""
-        log = self._daemon.log()[self._known_log :]
-        starts = (line for line in log.splitlines() if "worker started" in line)
+        starts = (line for line in self.log.splitlines() if "worker started" in line)
         return [THREAD if "the script's process" in line else PROCESS for line in starts]
 
     def assert_both_have_computed(self):
-        log = self._daemon.log()[self._known_log :]
-        assert re.search(r'shares="[ab] [1-9]\d*, [ab] [1-9]\d*"', log), log
+        assert re.search(r'shares="[ab] [1-9]\d*, [ab] [1-9]\d*"', self.log), self.log
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +88,7 @@ def test_thread_gives_pythons_evaluations_and_checkpoints(start_greedw, pair, fr
     run = Run(start_greedw, pair.first, framework, *features)
 
     run.assert_pythons_result()
-    assert run.workers == [THREAD], run.output
+    assert run.workers == [THREAD], run.log
     run.assert_both_have_computed()
     assert "warning: " not in run.output
     assert newest_job(pair.first)["state"] == "finished"
@@ -101,7 +103,7 @@ def test_change_of_the_training_gives_pythons_result(start_greedw, pair, framewo
     run = Run(start_greedw, pair.first, framework, change)
 
     run.assert_pythons_result()
-    assert run.workers[0] == THREAD, run.output
+    assert run.workers[0] == THREAD, run.log
     assert "Restarting" not in run.output
     assert ("warning: " in run.output) == (change != "stop"), run.output
 
@@ -110,7 +112,7 @@ def test_late_write_to_a_shared_weight_restarts_the_script(start_greedw, pair):
     run = Run(start_greedw, pair.first, "loop", "late-weight")
 
     run.assert_pythons_result()
-    assert run.workers[0] == THREAD, run.output
+    assert run.workers[0] == THREAD, run.log
     assert "a step on this machine has changed large" in run.output
 
 
@@ -119,7 +121,7 @@ def test_script_with_an_obstacle_has_a_worker_process(start_greedw, pair, obstac
     run = Run(start_greedw, pair.first, "loop", obstacle)
 
     run.assert_pythons_result()
-    assert set(run.workers) == {PROCESS}, run.output
+    assert set(run.workers) == {PROCESS}, run.log
     run.assert_both_have_computed()
 
 
@@ -127,16 +129,16 @@ def test_process_replaces_the_thread_once_the_script_has_another_thread(start_gr
     run = Run(start_greedw, pair.first, "loop", "timer", "long")
 
     run.assert_pythons_result()
-    assert run.workers == [THREAD, PROCESS], run.output
+    assert run.workers == [THREAD, PROCESS], run.log
     assert newest_job(pair.first)["state"] == "finished"
 
 
 @pytest.mark.parametrize("victim", ["member", "script", "daemon"])
 def test_run_has_pythons_result_after_a_kill(start_greedw, form, victim):
     cluster = form("a", "b", "c", **dict.fromkeys("abc", ENVIRONMENT))
-    run = Run(start_greedw, cluster.first, "loop", "long", held_step=15)
+    run = Run(start_greedw, cluster.first, "loop", "long", "held")
     script = run.wait_until_held()
-    assert run.workers == [THREAD], run.output
+    assert run.workers == [THREAD], run.log
     job = newest_job(cluster.first)["id"]
 
     if victim == "member":

@@ -16,6 +16,7 @@ from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.program_errors import is_out_of_memory
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import ProgramHost
@@ -52,11 +53,20 @@ def admit(
 def platform_of(recipe: Recipe, directory: Path | None, *, is_from_0_6: bool = False) -> int:
     """Return a checksum of the device type, the dtypes and the package versions."""
     dtypes = [str(one.dtype) for one in recipe.model.parameters()]
-    releases = [str(getattr(sys.modules.get(name), "__version__", "")) for name in _FRAMEWORKS]
+    used = _used_packages(recipe)
+    modules = (sys.modules.get(name) if name in used else None for name in _FRAMEWORKS)
+    releases = [str(getattr(module, "__version__", "")) for module in modules]
     if not is_from_0_6:  # a local label, such as +cu126, depends on the driver
         releases = [version.partition("+")[0] for version in releases]
     parts = recipe.device.type, recipe.settings.precision, dtypes, releases, _mismatches(directory)
     return zlib.crc32(repr(parts).encode()) + 1
+
+
+def _used_packages(recipe: Recipe) -> set[str]:
+    """Return the packages of a step's classes. Two processes may have imported different others."""
+    accelerators = (getattr(one, "accelerator", None) for one in recipe.owners)
+    kinds = set(map(class_of, (*recipe.model.modules(), *recipe.owners, *accelerators)))
+    return {name.partition(".")[0] for kind in kinds for name in library_classes(kind)}
 
 
 def resembles_script(device: Device, summary: RecipeSummary, directory: Path) -> bool:

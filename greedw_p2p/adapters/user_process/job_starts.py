@@ -398,7 +398,7 @@ class JobStarts:
         settings = msgspec.structs.replace(role.pending.settings, first_step=step)
         follower = JobFollower(self.recipe, settings, self._on_use, self._abort)
         follower.prepare_hand_over(role.guard.inputs)
-        self._allow_thread(role.pending, role.guard)
+        self._consider_thread(role.pending, role.guard)
         saved = role.saved
         state = saved and saved.step, saved and saved.path
         follower.job = self._run.hand_over(role.pending, *state, follower.share_objects)
@@ -451,10 +451,10 @@ class JobStarts:
             self.handle(roles.GaveUp())
             self.reasons.note_change(step, obstacle)
         else:
-            self._allow_thread(pending, guard)
+            self._consider_thread(pending, guard)
 
-    def _allow_thread(self, pending: PendingJob, guard: PendingGuard) -> None:
-        pending.allow_thread(None if exchange_obstacle(self.recipe, guard.inputs) else self.recipe)
+    def _consider_thread(self, pending: PendingJob, guard: PendingGuard) -> None:
+        pending.consider_thread(self.recipe, exchange_obstacle(self.recipe, guard.inputs))
 
     def _note_start(self, follower: JobFollower) -> None:
         with ExitStack() as unless_followed:

@@ -113,8 +113,8 @@ class PendingJob(Protocol):
         """Whether it can take over now, and would finish sooner than the script."""
         ...
 
-    def allow_thread(self, recipe: Recipe | None) -> None:
-        """Note that a worker thread could share a recipe's objects; None if it could not."""
+    def consider_thread(self, recipe: Recipe, obstacle: str) -> None:
+        """Note the result of ``exchange_obstacle`` for the script's current objects."""
         ...
 
     def claim_device(self) -> bool:

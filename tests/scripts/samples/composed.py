@@ -30,9 +30,10 @@ np.random.seed(0)  # noqa: NPY002
 POINTS = torch.randn(80, 4)
 penalty = 0.0
 LATE_READS = sorted(one.removeprefix("read-") for one in FEATURES if one.startswith("read-"))
-if IS_PACED := "OWN_STEPS" in os.environ:  # a job takes over, and all machines are equal
+if IS_PACED := "paced" in FEATURES:  # a job takes over after step 5, and all machines are equal
     import fixed_measurements
 
+    os.environ["OWN_STEPS"] = "5"
     fixed_measurements.fix_speeds()
     fixed_measurements.fix_hand_over(step_s=0)
 
@@ -178,7 +179,7 @@ class Training:
             timer.start()
         if "signals" in FEATURES and step == 6:
             self.watch_groups()
-        if step == int(os.environ.get("HELD_STEP", "0")):
+        if "held" in FEATURES and step == 15:
             hold()
         if "kept-gradient-log" in FEATURES and step == 12 // ACCUMULATE:
             gradients = (one.grad for one in self.network.parameters())

@@ -167,16 +167,20 @@ class RemotePendingJob:
         is_blocked = status.lacks_quorum or (status.may_train and status.must_wait)
         return is_fastest and status.transfer_us > LOADING_US and not is_blocked
 
-    def allow_thread(self, recipe: Recipe | None) -> None:
-        """Note that a worker thread could share a recipe's objects; None if it could not."""
-        self._choice.allow_thread(recipe, self._update.state_bytes)
+    def consider_thread(self, recipe: Recipe, obstacle: str) -> None:
+        """Note the result of ``exchange_obstacle`` for the script's current objects."""
+        self._choice.examine(recipe, obstacle, self._update.state_bytes)
+
+    @property
+    def _thread_obstacle(self) -> str:
+        return self._choice.obstacle(self._progress[1], self.status.forecast)
 
     @property
     def _has_thread(self) -> bool:
         """Whether this machine's worker is or will be a thread."""
         if self._worker is not WantedWorker.UNWANTED:
             return bool(self._thread_socket)
-        return self._choice.is_thread(self._progress[1], self.status.forecast)
+        return not self._thread_obstacle
 
     @property
     def _loads_at_hand_over(self) -> bool:
@@ -341,7 +345,7 @@ class RemotePendingJob:
             self._load_now(lambda: bool(self.status.refusal))
         if not self.status.has_worker:
             self.local_worker.close()
-            self._choice.allow_thread(None, 0)
+            self._choice.known_obstacle = self.status.refusal or "its thread has not opened the job"
             self._forget_thread()
 
     def _forget_thread(self) -> None:
@@ -517,6 +521,7 @@ class RemotePendingJob:
             self._update,
             takes_turns=self._update.takes_turns and not has_thread,
             has_thread=has_thread,
+            thread_obstacle=self._thread_obstacle,
             thread_socket=self._thread_socket,
             steps_done=steps_done,
             step_us=step_us,

@@ -26,25 +26,34 @@ _STATE_COPIES: Final = 4
 
 
 class WorkerChoice:
-    """The choice for one pending job. It is a process until ``allow_thread``."""
+    """The choice for one pending job. It is a thread until an obstacle is known."""
 
     def __init__(self, record: RunRecord) -> None:
         self._is_fastest: Final = bool(record.job_options.get("fastest"))
-        self._platform: int | None = None
-        """The script's platform, if its objects and its memory allow a thread."""
+        self._platform = 0
+        self.known_obstacle = ""
+        """The reason for a process, as far as the script's own thread has found one."""
 
-    def allow_thread(self, recipe: Recipe | None, state_bytes: int) -> None:
-        """Apply the conditions that need the script's thread. None stands for an obstacle."""
-        if recipe is None or self._is_fastest or has_other_threads() or not _fits(state_bytes):
-            self._platform = None
-        else:
-            self._platform = platform_of(recipe, None)
+    def examine(self, recipe: Recipe, exchange_obstacle: str, state_bytes: int) -> None:
+        """Apply the conditions that need the script's objects."""
+        self._platform = platform_of(recipe, None)
+        obstacles = {
+            exchange_obstacle: bool(exchange_obstacle),
+            "it runs with --fastest": self._is_fastest,
+            "it has other threads": has_other_threads(),
+            "its device lacks the room for a second training state": not _fits(state_bytes),
+        }
+        self.known_obstacle = next((text for text, applies in obstacles.items() if applies), "")
 
-    def is_thread(self, step_us: int, forecast: Forecast | None) -> bool:
-        """Return the choice. An unknown step time and a missing analysis count for a thread."""
-        if self._platform is None or 0 < step_us < _STEP_US_MIN:
-            return False
-        return forecast is None or forecast.platform == self._platform
+    def obstacle(self, step_us: int, forecast: Forecast | None) -> str:
+        """Return the reason for a process. An unknown step time or analysis is none."""
+        if self.known_obstacle:
+            return self.known_obstacle
+        if 0 < step_us < _STEP_US_MIN:
+            return "its steps are short"
+        if forecast is not None and forecast.platform != self._platform:
+            return "no other machine has analyzed it for this device type and these packages"
+        return ""
 
 
 def _fits(state_bytes: int) -> bool:

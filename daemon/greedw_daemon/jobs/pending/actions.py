@@ -49,12 +49,17 @@ class JobActions:
         self._post = post
         self._loader = PendingLoader(job, services)
         self._worker_task: asyncio.Task[None] | None = None
+        self._thread_obstacle = ""
         self._running: set[asyncio.Task[None]] = set()
 
-    def use_thread(self, socket: bytes) -> None:
-        """Let the script's thread be the worker that the script is about to ask for."""
-        if self._worker_task is None:
-            self._loader.thread_socket = Path(os.fsdecode(socket)) if socket else None
+    def choose_worker(self, socket: bytes, obstacle: str) -> None:
+        """Note the worker that the script asks for: its thread at a socket, or else a process."""
+        if self._worker_task is not None:
+            return
+        self._loader.thread_socket = Path(os.fsdecode(socket)) if socket else None
+        if obstacle and obstacle != self._thread_obstacle:
+            log.info("script needs a worker process", job=self._job, reason=obstacle)
+        self._thread_obstacle = obstacle
 
     def perform(self, effect: fx.JobAction) -> None:
         """Perform an effect, or begin to."""

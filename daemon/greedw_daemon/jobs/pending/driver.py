@@ -117,7 +117,7 @@ class PendingJobs:
             has_thread=update.has_thread,
         )
         if origin is not None and update.wants_worker:
-            self._actions_of(update.job).use_thread(update.thread_socket)
+            self._actions_of(update.job).choose_worker(update.thread_socket, update.thread_obstacle)
         self._post(update.job, call)
         origin = self._node.origin(update.job)
         status = self._status(update, OriginStatus() if origin is None else origin.status)

@@ -29,6 +29,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
         named: the value of ``JobSpec.named_nodes``.
         has_thread: whether this machine's worker will be a thread of the script.
         thread_socket: the path at which that thread waits for the daemon, once it does.
+        thread_obstacle: why the script needs a worker process, for the log.
     """
 
     job: JobIdField
@@ -49,6 +50,7 @@ class PendingUpdate(msgspec.Struct, frozen=True):
     named: tuple[NodeId, ...] = ()
     has_thread: bool = False
     thread_socket: bytes = b""
+    thread_obstacle: str = ""
 
 
 class Forecast(msgspec.Struct, frozen=True):
