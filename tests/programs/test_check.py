@@ -99,3 +99,21 @@ def test_an_interrupted_check_leaves_no_process_behind(
         assert process.wait(20) == 130
         assert process.stderr.read() == ""
     assert not own.exists()
+
+
+@pytest.mark.slow
+def test_check_uses_the_programs_own_optimizer(make_program, run_greedw):
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+    program = make_program(
+        "import torch\n"
+        "def data(): return [(torch.ones(2), torch.ones(1))] * 64, []\n"
+        "def model(): return torch.nn.Linear(2, 1)\n"
+        "def loss(model, batch): return (model(batch[0]) - batch[1]).square().mean()\n"
+        "def optimizer(model): return torch.optim.Adam(model.parameters())\n"
+    )
+
+    done = run_greedw("check", program)
+    refused = run_greedw("check", program, "--optimizer", "sgd")
+
+    assert done.returncode == 0, done.stderr
+    assert "defines optimizer(), which replaces --optimizer" in refused.stderr

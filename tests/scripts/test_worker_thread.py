@@ -81,7 +81,7 @@ def _fork(fork_lightning):
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize(
     "features",
-    [("signals",), ("normalization", "accumulation"), ("rate-in-loss",)],
+    [("signals",), ("normalization", "accumulation", "long"), ("rate-in-loss",)],
     ids="+".join,
 )
 def test_thread_gives_pythons_evaluations_and_checkpoints(start_greedw, pair, framework, features):

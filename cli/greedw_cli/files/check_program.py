@@ -28,7 +28,7 @@ class DryRunRequest(msgspec.Struct, frozen=True):
 
     path: str
     use: ProgramOptions
-    optimizer: OptimizerKind
+    optimizer: OptimizerKind | None
 
 
 class DryRunResult(msgspec.Struct, frozen=True):
@@ -62,7 +62,7 @@ def _run_round(
     program: PackedProgram,
     packed: bytes,
     options: ProgramOptions,
-    optimizer: OptimizerKind,
+    optimizer: OptimizerKind | None,
     state_dir: Path,
 ) -> DryRunResult:
     """Run a copy of the program in the daemon's environment, as a worker does."""
@@ -97,7 +97,7 @@ def _run_round(
 def check_program(
     program: PackedProgram,
     options: ProgramOptions,
-    optimizer: OptimizerKind,
+    optimizer: OptimizerKind | None,
     state_dir: Path,
     *,
     as_json: bool,

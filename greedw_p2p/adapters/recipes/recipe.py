@@ -162,6 +162,9 @@ class Recipe:
     metric_uses: list[MetricUse] = field(default_factory=list[MetricUse])
     """The uses of metrics in greedw's own calls that members could not repeat."""
 
+    script_state: Sequence[Tensor] = ()
+    """For a worker thread, the script's memory of the state. Views of it share its versions."""
+
     _searches: list[InputSearch] = field(default_factory=list[InputSearch])
     """The one search, which all copies of a recipe share."""
 
@@ -245,7 +248,7 @@ class Recipe:
         """Return a watch on the variables that the observed step has not written."""
         state = [*self.optimized, *(tensor for _, tensor in self.state_tensors())]
         groups = {f"parameter group {n}": g for n, g in enumerate(self.optimizer.param_groups, 1)}
-        return OwnVariables(self.search, state, {**self.controls, **groups})
+        return OwnVariables(self.search, [*state, *self.script_state], {**self.controls, **groups})
 
     @cached_property
     def _undone_variables(self) -> OwnVariables:

@@ -104,7 +104,10 @@ class SharedObjects:
         self.recipe: Final = copy.copy(recipe)
         """The worker's recipe. Its sample order is a part of the job's state."""
 
-        attributes_of(self.recipe)["orders"] = copy.copy(recipe.orders)
+        attributes_of(self.recipe).update(
+            orders=copy.copy(recipe.orders),
+            script_state=[tensor.detach() for _, tensor in recipe.state_tensors()],
+        )
         self.damage: Final[list[str]] = []
         """The names of the inputs that the worker has changed for good."""
 

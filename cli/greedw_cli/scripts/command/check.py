@@ -93,9 +93,13 @@ def check(
         ),
     ] = PROGRAM_DEFAULTS.seed,
     optimizer: Annotated[
-        OptimizerKind,
-        typer.Option(rich_help_panel=PANEL, description="The optimizer, which affects memory use."),
-    ] = PROGRAM_DEFAULTS.optimizer,
+        OptimizerKind | None,
+        typer.Option(
+            rich_help_panel=PANEL,
+            description="The optimizer, which affects memory use.",
+            show_default=f"the program's optimizer(), or {PROGRAM_DEFAULTS.optimizer}",
+        ),
+    ] = None,
     precision: Annotated[
         Precision,
         typer.Option(
