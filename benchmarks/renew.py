@@ -1,4 +1,4 @@
-"""Rerun the benchmarks of docs/benchmarks.md and update its tables.
+"""Rerun the benchmarks of benchmarks/README.md and update its tables.
 
     python benchmarks/renew.py recovery             # some need root
 
@@ -18,7 +18,7 @@ from typing import Final
 from greedw_cli.measuring.bench_train import machine_info
 
 ROOT: Final = Path(__file__).parent.parent
-PAGE: Final = ROOT / "docs" / "benchmarks.md"
+PAGE: Final = ROOT / "benchmarks" / "README.md"
 TABLES: Final = r"(?:\|.*\n)+(?:\n(?:\|.*\n)+)*"
 MEASURED: Final = re.compile(
     r"(?P<on>Measured\s+on\s+)[^`]+?(?P<by>\s+with\s+`(?P<command>[^`]+)`\s+\()[^)]+\):\n\n"

@@ -15,7 +15,11 @@ from greedw_p2p.description.kinds import ADAM_LEARNING_RATE, DEFAULTS
 from greedw_p2p.description.optimizer_settings import ADAPTIVE, WITH_MOMENTUM
 
 ROOT: Final = Path(__file__).parents[2]
-PAGES: Final = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES: Final = [
+    ROOT / "README.md",
+    ROOT / "benchmarks" / "README.md",
+    *sorted((ROOT / "docs").glob("*.md")),
+]
 BLOCK: Final = re.compile(r"^```[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE: Final = re.compile(r"`(greedw [^`]+)`")
 TYPED: Final = re.compile(r"^(?:\w+\$ |sudo )?(greedw (?:--)?[a-z].*)$")
@@ -59,7 +63,7 @@ def unknown_in(command: str) -> str:
     return ""
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_documented_commands_and_options_exist(page: Path) -> None:
     commands = [command for command in commands_of(page) if command.startswith("greedw ")]
     assert {command: word for command in commands if (word := unknown_in(command))} == {}

@@ -1,7 +1,13 @@
 """Public projects on two machines, compared with ``python`` or torchrun: ``make projects``.
 
 Each test writes its row of the table in ``docs/projects.md``. Its temporary directory keeps the
-output of every command, and the daemons' logs.
+output of every command, and the daemons' logs. ``PROJECT=trl`` selects one project. The tests need
+``unshare -rm`` and a package index with upload dates, and download no models or data.
+
+Two daemons run on one machine, and a mount namespace hides the project, the home directory and the
+first daemon's state from the second one. They share the installed packages, so automatic
+installation is not covered. Without ranks, one layer sleeps to emulate a slow device, because a job
+would otherwise be too short for a hand-over.
 """
 
 import fcntl
