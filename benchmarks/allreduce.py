@@ -7,7 +7,7 @@ Needs root and iproute2. Each topology (a name or a lab profile; by default all 
 benchmarks/network/topology.py) is set up once, with one daemon per node. Once the cluster has
 measured its links, the programs run in alternating blocks: greedw, gloo, Open MPI, greedw, ... A
 block has a few repetitions of each size. Writes OUTPUT.json, OUTPUT.md and, if matplotlib is
-installed, OUTPUT.svg. docs/benchmarks.md describes the method.
+installed, OUTPUT.svg. benchmarks/README.md describes the method.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Benchmark output: Markdown tables for docs/benchmarks.md, JSON, and errors."""
+"""Benchmark output: Markdown tables for the pages of results, JSON, and errors."""
 
 import argparse
 import json

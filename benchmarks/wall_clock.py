@@ -12,7 +12,7 @@
     python benchmarks/wall_clock.py --rows lm --contenders fastest --jobs 1 --bursts
 
 Needs root, iproute2, two cores, transformers, accelerate and peft, and for ``diloco`` a
-``--peer-python`` that also has torchft. docs/benchmarks.md describes the method.
+``--peer-python`` that also has torchft. benchmarks/README.md describes the method.
 
 Each cell is stored in benchmarks/cells as soon as it is measured, and the command's output and logs
 in build/wall-clock. The table shows the stored cells, so rows and contenders can be measured
