@@ -28,7 +28,7 @@ from greedw_p2p.wire.messages import InstallStatus
 INSTALLING: Final = "installing packages"
 """Text that is part of a job's reason while a node installs its packages."""
 
-DEVICE_WAIT: Final = "a script is using the GPU"
+DEVICE_WAIT: Final = "a script is using the device"
 """The activity of a node whose worker waits for its turn, which is also part of a job's reason."""
 
 UNSUITABLE_REPEAT_US: Final = 5_000_000
