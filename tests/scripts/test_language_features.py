@@ -27,12 +27,27 @@ def remember(value):
     best += value
     return best
 """,
+    "results.py": """
+import logging, types, settings, torch
+LOG, STATE = logging.getLogger(), types.SimpleNamespace(best=0)
+NOISE, LAYER = torch.rand(()), torch.nn.Linear(1, 1)
+settings.TABLE.append(2)
+def counter():
+    count = 0
+    def add(number):
+        nonlocal count
+        count += number
+        return count
+    return add
+add = counter()
+""",
     "package/__init__.py": "ONE = 1",
     "package/inner.py": "SCALE = 1",
+    "package/relative.py": "def late():\n    from .inner import SCALE\n    return SCALE",
     "package/exports.py": "lazy from .inner import SCALE",
 }
 SCRIPT = """
-import os, random, sys, types, greedw, torch
+import collections, os, random, sys, types, greedw, torch
 from importlib import import_module
 sys.path.insert(0, os.path.dirname(__file__))
 torch.manual_seed(0)
@@ -88,7 +103,7 @@ def compare(request, call, tmp_path):
 
 def cases(table):
     """Return the rows of a table. The beginning of a name tells whether it suits every Python."""
-    general = "proxy", "subclass"
+    general = "proxy", "subclass", "library", "tensor", "inner import"
     return [
         pytest.param(row, id=name, marks=() if name.startswith(general) else needs_3_15)
         for name, row in table.items()
@@ -110,6 +125,18 @@ UNCHANGED = {
     "subclass of dict": (
         "class Table(dict): pass\ntable = Table(a=1); table.scale = 2; late = lambda: table.scale",
     ),
+    "library container": (
+        "table = collections.OrderedDict(a=1); table.scale = 2; late = lambda: table.scale",
+    ),
+    "library container with a factory": (
+        "table = collections.defaultdict(list, a=2); always = lambda: table['a']",
+    ),
+    "tensor with an attribute that no step reads": (
+        "one = torch.ones(()); one.best = 0; always = lambda: one",
+        "one.best = 1",
+    ),
+    "inner import": ("def always():\n    import settings\n    return settings.SCALE",),
+    "inner import of a library": ("def late():\n    import math\n    return math.pi",),
     "proxy with settings": ("view = types.MappingProxyType({'a': 2}); always = lambda: view['a']",),
     "lazy function": ("lazy from settings import scale\nalways = lambda: scale()",),
     "lazy constant": ("lazy from settings import SCALE\nalways = lambda: SCALE",),
@@ -214,6 +241,98 @@ CHANGED = {
         ),
         "data.scale = 3",
     ),
+    "subclass of list with slots": (
+        (
+            "class Rows(list): __slots__ = ['scale']\n"
+            "rows = Rows(); rows.scale = 1; late = lambda: rows.scale"
+        ),
+        "rows.scale = 3",
+    ),
+    "library container": (
+        "table = collections.OrderedDict(a=1); table.scale = 1; late = lambda: table.scale",
+        "table.scale = 3",
+    ),
+    "library container with a new attribute": (
+        "table = collections.Counter(); late = lambda: getattr(table, 'scale', 1)",
+        "table.scale = 3",
+    ),
+    "library container with many items": (
+        (
+            "table = collections.Counter(range(300)); table.scale = [1]\n"
+            "late = lambda: table.scale[0]"
+        ),
+        "table.scale[0] = 3",
+    ),
+    "library container in the model": (
+        (
+            "model.table = collections.OrderedDict(); model.table.scale = 1\n"
+            "late = lambda: model.table.scale"
+        ),
+        "model.table.scale = 3",
+    ),
+    "library container whose method reads the attribute": (
+        (
+            "from email._header_value_parser import TokenList\n"
+            "rows = TokenList(); late = lambda: 1 + len(rows.all_defects)"
+        ),
+        "rows.defects.append(1)",
+    ),
+    "library container with a factory": (
+        "table = collections.defaultdict(int); late = lambda: len(str(table.copy()['a']))",
+        "table.default_factory = float",
+    ),
+    "library container whose factory reads a variable": (
+        (
+            "scale = 1; table = collections.defaultdict(lambda: scale)\n"
+            "late = lambda: table.copy()['a']"
+        ),
+        "scale = 3",
+    ),
+    "tensor with an attribute": (
+        "one = torch.ones(()); one.scale = 1; late = lambda: one.scale",
+        "one.scale = 3",
+    ),
+    "tensor with a new attribute": (
+        "one = torch.ones(()); late = lambda: getattr(one, 'scale', 1)",
+        "one.scale = 3",
+    ),
+    "tensor among the parameters": (
+        (
+            "model.bias.scale = 1\n"
+            "late = lambda: sum(getattr(one, 'scale', 0) for one in model.parameters())"
+        ),
+        "model.bias.scale = 3",
+    ),
+    "inner import": (
+        "import settings as s\ndef late():\n    import settings\n    return settings.SCALE",
+        "s.SCALE = 3",
+    ),
+    "inner import of a name": (
+        "import settings\ndef late():\n    from settings import TABLE\n    return TABLE[0]",
+        "settings.TABLE[0] = 3",
+    ),
+    "inner import of a function": (
+        "import settings\ndef late():\n    from settings import scale\n    return scale()",
+        "settings.SCALE = 3",
+    ),
+    "inner import of a submodule": (
+        (
+            "from package import inner\n"
+            "def late():\n    import package.inner\n    return package.inner.SCALE"
+        ),
+        "inner.SCALE = 3",
+    ),
+    "inner import that is relative": (
+        "from package import inner\nfrom package.relative import late",
+        "inner.SCALE = 3",
+    ),
+    "inner import in the first step": (
+        (
+            "def always():\n    import settings\n    return settings.TABLE[0]\n"
+            "def late():\n    import settings\n    return settings.SCALE"
+        ),
+        "import_module('settings').SCALE = 3",
+    ),
     "proxy of a dict": (
         "table = {'a': 1}; view = types.MappingProxyType(table); late = lambda: view['a']",
         "table['a'] = 3",
@@ -298,6 +417,14 @@ def test_script_stays_alone_if_a_step_can_reach_an_unused_lazy_import(compare, c
     (warning,), last_step = compare(*case)
 
     assert ("import it without lazy" in warning, last_step) == (True, 0)
+
+
+def test_script_stays_alone_if_a_late_step_imports_its_own_code(compare):
+    set_up = "def late():\n    import settings\n    return settings.SCALE"
+
+    (warning,), last_step = compare(set_up, "import_module('settings').SCALE = 3", 5)
+
+    assert ("outside any function" in warning, last_step) == (True, 0)
 
 
 SIDE_EFFECTS = {
@@ -392,6 +519,75 @@ RESTARTED = {
             "always = lambda: view['a'].random()"
         ),
     ),
+    "library container": (
+        "table = collections.OrderedDict(a=1); table.best = 0; result = lambda: table.best",
+        "table.best = 1",
+    ),
+    "tensor with an attribute": (
+        "one = torch.ones(()); one.best = 0; result = lambda: one.best",
+        "one.best = 1",
+    ),
+    "lazy module": ("lazy import settings\nresult = lambda: settings.best", "settings.best = 1"),
+    "lazy function": (
+        "lazy from settings import remember\nresult = lambda: remember(0)",
+        "remember(1)",
+    ),
+    "lazy submodule": (
+        "lazy import package.inner\nresult = lambda: package.inner.SCALE",
+        "package.inner.SCALE = 3",
+    ),
+    "lazy object with two names": (
+        (
+            "lazy from results import STATE\n"
+            "result = lambda: (STATE.best, STATE is import_module('results').STATE)"
+        ),
+        "STATE.best = 1",
+    ),
+    "inner import": (
+        (
+            "def remember(n):\n    import settings\n    return settings.remember(n)\n"
+            "result = lambda: remember(0)"
+        ),
+        "remember(1)",
+    ),
+    "inner import of the set-up": (
+        "result = lambda: import_module('settings').best; result()",
+        "import_module('settings').best = 1",
+    ),
+    "inner import of a step": (
+        (
+            "def always():\n    import settings\n    return settings.SCALE\n"
+            "result = lambda: import_module('settings').best"
+        ),
+        "import_module('settings').best = 1",
+    ),
+    "lazy module of a step": (
+        "lazy import settings\nalways = lambda: settings.SCALE; result = lambda: settings.best",
+        "settings.best = 1",
+    ),
+    "inner import of a list": (
+        "result = lambda: (TABLE, TABLE is import_module('settings').TABLE)",
+        "from settings import TABLE; TABLE.append(2)",
+    ),
+    "inner import in the loop": (
+        "result = lambda: results.add(0)",
+        "import results; results.add(1)",
+    ),
+    "inner import with side effects": (
+        (
+            "import settings\n"
+            "result = lambda: (import_module('results').NOISE, settings.TABLE, torch.rand(()))"
+        ),
+        "import_module('results')",
+    ),
+    "inner import with a generator": (
+        "result = lambda: import_module('settings').GENERATOR.random()",
+        "import_module('settings').GENERATOR.random()",
+    ),
+    "inner import with a model": (
+        "result = lambda: import_module('results').LAYER.bias.item()",
+        "import_module('results').LAYER.bias.data.add_(1)",
+    ),
     "lazy library": ("lazy import colorsys", "colorsys.ONE_THIRD"),
     "lazy list": (
         "import settings as s\nlazy from settings import TABLE\nresult = lambda: s.TABLE",
@@ -413,23 +609,6 @@ def test_restart_has_the_scripts_variables(call, tmp_path, case):
     expected = take_result(script)
 
     assert (restart(call, script), take_result(script)) == ([], expected)
-
-
-@needs_3_15
-@pytest.mark.parametrize(
-    "case",
-    [
-        ("lazy import settings", "settings.best = 1"),
-        ("lazy from settings import remember", "remember(1)"),
-    ],
-    ids=["module", "function"],
-)
-def test_restart_names_a_module_that_a_lazy_import_has_loaded_during_the_training(
-    call, tmp_path, case
-):
-    (warning,) = restart(call, write_project(tmp_path, *case))
-
-    assert "cannot restore the variables of settings" in warning
 
 
 LAZY_LOOP = """

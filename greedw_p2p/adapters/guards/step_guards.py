@@ -134,7 +134,8 @@ class InputGuard:
         if self._lazy_imports:
             return (
                 f"a later step may be the first to use {self._lazy_imports[0]}, a lazy import of "
-                "the script's own code. To train on the cluster, import it without lazy"
+                "the script's own code. To train on the cluster, import it without lazy, and "
+                "outside any function"
             )
         if not self._recipe.generators.is_complete:
             return (

@@ -16,13 +16,13 @@ from greedw_p2p.adapters.objects.contents import (
     CONTAINERS,
     MISSING,
     SHARED_BYTES,
+    Attributes,
     copy_content,
     is_a,
     parts_of,
     set_content,
     set_part,
 )
-from greedw_p2p.programs.type_guards import attributes_of
 
 Path = tuple[Any, ...]
 """The name of a root or of a module, and the keys that lead from there to a value."""
@@ -41,7 +41,7 @@ OPTIMIZER_ROOT: Final = "the optimizer"
 
 
 ATTRIBUTES: Final = ("__dict__",)
-"""The key of the attributes of a container whose class the script defines. Its parts are items."""
+"""The key of the attributes of a container or an array, whose own parts are its items."""
 
 
 @dataclass(slots=True, eq=False)
@@ -192,7 +192,7 @@ def resolve(roots: Mapping[str, object], path: Path) -> Any:  # noqa: ANN401
             kind: Any = value if is_a(value, type) else value.__class__
             value = kind.__mro__[key[1]]
         elif is_a(key, tuple) and key == ATTRIBUTES:
-            value = attributes_of(value)
+            value = Attributes(value)
         else:
             value = parts_of(value)[key]
     return value

@@ -15,10 +15,13 @@ from greedw_p2p.adapters.objects.contents import (
     BUFFERS,
     CONTAINERS,
     SCALARS,
+    Attributes,
+    can_have_attributes,
     is_a,
     is_frame,
     parts_of,
 )
+from greedw_p2p.adapters.script_code.lazy_imports import InnerImport
 from greedw_p2p.adapters.script_code.origins import class_of, library_classes, module_of
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 from greedw_p2p.programs.type_guards import DICTS, attributes_of
@@ -99,7 +102,14 @@ class ClassFacts:
         self.is_array: Final = is_a(value, (*ARRAYS, *BUFFERS)) or is_frame(value)
         is_function = is_a(value, FunctionType | property | staticmethod | classmethod)
         is_special = is_a(value, (ModuleType, type, torch.optim.Optimizer))
-        self.has_code: Final = is_function or is_special or bool(self.own_bases)
+        self.has_code: Final = (
+            is_function or is_special or bool(self.own_bases)
+        ) and not self.is_array
+        self.has_attributes: Final = (self.is_container or self.is_array) and can_have_attributes(
+            kind
+        )
+        """Whether an object may have attributes besides its items."""
+
         self.compares_all: Final = not (is_special or NAMED_ONLY & library_classes(kind))
         self.omitted_tables: frozenset[str] = frozenset()
         """The tables that get no input while they are empty. ``OwnVariables`` needs the others."""
@@ -124,6 +134,8 @@ def is_own_input(found: Input) -> bool:
         return is_own and not (is_in_table and is_a(value, torch.nn.Parameter))
     if is_a(value, ModuleType):
         return is_own_module(value.__name__)
+    if is_a(value, Attributes):
+        return found.is_direct or found.unnamed is not None or is_own_object(value.owner)
     return is_a(value, type) or is_own_object(value)
 
 
@@ -137,10 +149,12 @@ def is_adapter_hook(value: Any) -> bool:  # noqa: ANN401
     return is_a(value, FunctionType | MethodType) and str(value.__module__).startswith(_ADAPTERS)
 
 
-def is_searched(found: Input, optimizer: object) -> bool:
+def is_searched(found: Input, optimizer: object) -> bool:  # noqa: PLR0911
     """Return whether the search records an object. ``optimizer`` is that of the training."""
     value = found.value
     kind: Any = class_of(value)
+    if kind in {Attributes, InnerImport}:
+        return True
     if issubclass(kind, ModuleType):
         return found.is_direct or is_own_module(value.__name__)
     if is_a(found.holder, ModuleType) and not is_own_module(found.holder.__name__):

@@ -31,6 +31,7 @@ from greedw_p2p.adapters.inputs.input_records import (
     Path,
 )
 from greedw_p2p.adapters.inputs.input_rules import (
+    MODULE_ATTRIBUTES,
     MODULE_TABLES,
     NAMED_ONLY,
     ClassFacts,
@@ -50,10 +51,12 @@ from greedw_p2p.adapters.objects.contents import (
     CONTAINERS,
     MISSING,
     SCALARS,
+    Attributes,
     is_a,
     is_frame,
     parts_of,
 )
+from greedw_p2p.adapters.script_code.lazy_imports import InnerImport
 from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.adapters.script_code.own_code import ReadNames, is_own_module
 from greedw_p2p.adapters.script_code.profiling import paused_collection
@@ -107,6 +110,8 @@ class _Node:
     """The ``nested_items`` of that container when this input was found."""
 
     nested_items: int = 0
+    attributes: Attributes | None = None
+    """The searched attributes of a container or an array."""
 
 
 class InputSearch:
@@ -136,6 +141,7 @@ class InputSearch:
         self._pending: Final = deque[_Node]()
         self._postponed: Final[list[_Node]] = []
         self._tables: Final = InputTables()
+        self._unloaded: Final[dict[tuple[FunctionType, str], InnerImport]] = {}
         self._applied: set[tuple[str, object]] = set()
         """The names that the nodes reflect, each with its kind."""
 
@@ -148,6 +154,7 @@ class InputSearch:
         }
         self._roots = roots
         self._follow_changes(roots)
+        self._follow_imports()
         while True:
             functions = len(self.names.functions)
             self._add_roots(roots)
@@ -214,8 +221,10 @@ class InputSearch:
             if is_known and (found.keys is None or key in found.keys):
                 yield key, part
         facts = self._facts_of(found.value)
-        if facts.has_code and not facts.is_array:
+        if facts.has_code:
             yield from ((one.path[-1], one.value) for one in self._code_of(found))
+        if facts.has_attributes and (attributes := self._nodes[id(found.value)].attributes):
+            yield ATTRIBUTES, attributes
 
     def direct_keys(self, found: Input, parts: Mapping[Any, Any]) -> set[Any]:
         """Return the keys of the parts that the step's own code reads."""
@@ -298,6 +307,13 @@ class InputSearch:
         if changed or removed:
             self._replace_nodes(changed, removed)
 
+    def _follow_imports(self) -> None:
+        """Queue the modules that a function's own imports name, once they have been loaded."""
+        for function, name in [one for one in self._unloaded if one[1] in sys.modules]:
+            del self._unloaded[function, name]
+            if node := self._nodes.get(id(function)):
+                self._queue_code(node)
+
     def _replace_nodes(self, changed: Container[_Node], removed: set[_Node]) -> None:
         address_of = object.__hash__  # unlike ``id``, it runs no audit hooks
         gone = {address_of(node.input.value) for node in removed}
@@ -335,6 +351,8 @@ class InputSearch:
                 found.parts and (key in new or not keys.isdisjoint(found.parts))
             ):
                 self._expand(node)
+            elif found.parts is None and not keys.isdisjoint(attributes_of(found.value)):
+                self._queue_attributes(node)
 
     def _visit_pending(self, optimizer: object) -> None:
         while self._pending and len(self._nodes) < OBJECTS_MAX:
@@ -365,15 +383,19 @@ class InputSearch:
         facts = self._facts_of(found.value)
         if not (facts.is_array or (facts.is_container and is_long(node.input, node.earlier_items))):
             self._expand(node)
-        elif facts.is_container and facts.has_code:
+        elif facts.has_code:
             self._queue_code(node)
+        if facts.has_attributes:
+            self._queue_attributes(node)
 
     def _expand(self, node: _Node) -> None:
         """Record an object's parts, and queue those that are searched."""
         found = node.input
         parts = found.parts = parts_of(found.value)
         facts = self._facts_of(found.value)
-        found.keys = None if facts.compares_all else self._compared_keys(found, parts)
+        is_of_array = is_a(found.value, Attributes) and not is_a(found.value.owner, CONTAINERS)
+        compares_all = facts.compares_all and not is_of_array
+        found.keys = None if compares_all else self._compared_keys(found, parts)
         if not facts.is_container:  # an attribute is direct regardless of the others
             parts = _without_leaves(found, parts, facts.omitted_tables)
         direct = self.direct_keys(found, parts) if parts else ()
@@ -402,8 +424,25 @@ class InputSearch:
             self._queue_code(node)
 
     def _queue_code(self, node: _Node) -> None:
-        code = self._code_of(node.input)
-        self._pending.extend(_Node(one, node, 0, node.is_sample) for one in code)
+        for one in self._code_of(node.input):
+            parent = None if is_a(one.value, ModuleType) else node  # a module is a root
+            self._pending.append(_Node(one, parent, 0, node.is_sample))
+
+    def _queue_attributes(self, node: _Node) -> None:
+        """Queue the attributes of a container, or of an array whose attributes a step may name."""
+        found = node.input
+        if is_a(found.value, CONTAINERS):
+            is_needed = found.path[-1] not in MODULE_ATTRIBUTES
+        else:
+            is_variable = found.is_direct and not is_a(found.holder, CONTAINERS)
+            is_needed = is_variable or bool(self._named(attributes_of(found.value)))
+        if is_needed:
+            node.attributes = node.attributes or Attributes(found.value)
+            path = (*found.path, ATTRIBUTES)
+            child = Input(
+                path, node.attributes, found.is_direct, None, found.is_used, found.unnamed
+            )
+            self._pending.append(_Node(child, node, node.depth, node.is_sample))
 
     def _has(self, table: object, owner: _Node) -> bool:
         """Return whether a further visit of an empty table could not change its node."""
@@ -417,6 +456,8 @@ class InputSearch:
         if is_a(value, torch.optim.Optimizer):
             keys = {*parts, *names.attributes} - _OPTIMIZER_STATE
             return frozenset(key for key in keys if not key.endswith("_hooks"))
+        if is_a(value, Attributes):  # libraries keep caches and marks on tensors
+            return frozenset(names.attributes | names.methods | self._named(parts))
         is_of_framework = bool(NAMED_ONLY & library_classes(class_of(value)))
         named = self._named(parts)
         if is_a(value, ModuleType):
@@ -425,14 +466,12 @@ class InputSearch:
         return frozenset(named - _CLOCKS if is_of_framework else named)
 
     def _code_of(self, found: Input) -> Iterator[Input]:
-        """Add a function's names, or yield the script's classes that define an object's methods.
-
-        A container of such a class also yields its attributes.
-        """
+        """Add a function's names and yield its imports, or yield an object's own classes."""
         value = found.value
         if is_a(value, FunctionType):
             if is_own_module(module := value.__globals__.get("__name__")):
                 self.names.add(value.__code__, module)
+                yield from self._imports_of(found)
         elif is_a(value, property | staticmethod | classmethod):
             function = getattr(value, "fget", None) or getattr(value, "__func__", None)
             yield Input((*found.path, "__func__"), function, found.is_direct)
@@ -442,8 +481,14 @@ class InputSearch:
                 yield Input((*found.path, "step"), inspect.unwrap(value.__class__.step), True)  # noqa: FBT003
             for index, base in bases:
                 yield Input((*found.path, ("__mro__", index)), base, True)  # noqa: FBT003
-            if self._facts_of(value).is_container and class_of(value).__dictoffset__:
-                yield Input((*found.path, ATTRIBUTES), attributes_of(value), found.is_direct)
+
+    def _imports_of(self, function: Input) -> Iterator[Input]:
+        for name in self.names.imports[function.value.__code__]:
+            if name in sys.modules:
+                yield Input((name,), sys.modules[name], is_direct=True)
+            else:
+                unloaded = self._unloaded.setdefault((function.value, name), InnerImport(name))
+                yield Input((name,), unloaded, is_direct=False)
 
 
 def _without_leaves(

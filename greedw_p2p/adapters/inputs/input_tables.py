@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.inputs.dict_versions import dict_version, has_version
 from greedw_p2p.adapters.inputs.input_records import Input
-from greedw_p2p.adapters.objects.contents import has_only_attributes, parts_of
+from greedw_p2p.adapters.objects.contents import has_only_attributes, owner_of, parts_of
 from greedw_p2p.programs.type_guards import attributes_of
 
 _GROUP_SIZE: Final = 256
@@ -86,7 +86,7 @@ class _Index:
         self._items: Final[list[object]] = []
         for found, table in tables.items():
             if table is not found.value:
-                self._owners.append(found.value)
+                self._owners.append(owner_of(found.value))
                 self._attributes.append(table)
             if found.empty_tables:
                 self._empty.extend(found.empty_tables.values())
@@ -144,8 +144,9 @@ def _table_of(found: Input) -> Any:  # noqa: ANN401
         return found.value
     if not has_only_attributes(found.value):
         return None
-    table = attributes_of(found.value)  # a proxy may create it anew for each access
-    return table if table is attributes_of(found.value) else None
+    owner = owner_of(found.value)
+    table = attributes_of(owner)  # a proxy may create it anew for each access
+    return table if table is attributes_of(owner) else None
 
 
 def _is_unchanged(found: Input, table: Any) -> bool:  # noqa: ANN401

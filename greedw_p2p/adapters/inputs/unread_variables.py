@@ -15,13 +15,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.inputs.class_code import assigned_attributes, read_attributes
-from greedw_p2p.adapters.inputs.input_records import (
-    ATTRIBUTES,
-    MODEL_ROOT,
-    Input,
-    InputChange,
-    Path,
-)
+from greedw_p2p.adapters.inputs.input_records import MODEL_ROOT, Input, InputChange, Path
 from greedw_p2p.adapters.inputs.input_rules import (
     MODULE_ATTRIBUTES,
     MODULE_TABLES,
@@ -34,6 +28,7 @@ from greedw_p2p.adapters.inputs.read_watch import LabeledKey, ReadWatch
 from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
     MISSING,
+    Attributes,
     has_only_attributes,
     is_a,
     is_shared_block,
@@ -232,7 +227,7 @@ def _holders(inputs: Sequence[Input], names: ReadNames) -> Iterator[_Holder]:
     attributes: set[int] = set()
     for found in inputs:
         value = found.value
-        if found.parts is None or found.keys is not None or found.path[-1] is ATTRIBUTES:
+        if found.parts is None or found.keys is not None or is_a(value, Attributes):
             continue
         if is_a(value, dict):
             # An OrderedDict has a second index, and some dicts repeat their items as attributes.

@@ -8,7 +8,7 @@ import mmap
 import pickle
 import sys
 from array import ArrayType
-from collections import UserDict, deque
+from collections import UserDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -71,6 +71,15 @@ SHARED_BYTES: Final = "shared bytes"
 _SHARED_ARRAYS: Final = WeakKeyDictionary[object, object]()
 
 
+class Attributes:
+    """The attributes of a container or an array as one object. The owner's parts are its items."""
+
+    __slots__ = ("owner",)
+
+    def __init__(self, owner: object) -> None:
+        self.owner: Final = owner
+
+
 def is_a(value: object, kinds: Any) -> bool:  # noqa: ANN401
     """Return ``isinstance``, without asking a proxy object for its class."""
     return issubclass(type(value), kinds)
@@ -123,11 +132,23 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401, PLR0911
         return {_PROXIED: mapping_behind(value)}
     if is_shared_block(kind):
         return {SHARED_BYTES: _array_of(value)}
-    names: tuple[str, ...] = ()
-    if kind in _FIELDS or hasattr(kind, "__slots__"):
-        names = _FIELDS.get(kind) or _slots_of(kind)
+    return _attributes_and_slots(owner_of(value))
+
+
+def owner_of(value: Any) -> Any:  # noqa: ANN401
+    """Return the owner of ``Attributes``, and any other value as it is."""
+    return value.owner if type(value) is Attributes else value
+
+
+def can_have_attributes(kind: type) -> bool:
+    """Return whether a class's objects have a ``__dict__`` or slots."""
+    return bool(kind.__dictoffset__ or _slots_of(kind))
+
+
+def _attributes_and_slots(value: object) -> dict[str, Any]:
+    kind: Any = type(value)
     parts = dict(attributes_of(value))
-    for name in names:
+    for name in _FIELDS.get(kind) or _slots_of(kind):
         with suppress(AttributeError, ValueError):  # not assigned yet
             parts[name] = object.__getattribute__(value, name)
     return parts
@@ -142,8 +163,8 @@ def _array_of(block: Any) -> object:  # noqa: ANN401
 
 def has_only_attributes(value: object) -> bool:
     """Return whether all parts of a value are in its ``__dict__``."""
-    kind: Any = type(value)
-    return _has_only_attributes(kind)
+    kind: Any = type(owner_of(value))
+    return not _slots_of(kind) if type(value) is Attributes else _has_only_attributes(kind)
 
 
 @lru_cache(1024)
@@ -162,21 +183,28 @@ _FIELDS: Final[dict[type, tuple[str, ...]]] = {
 
 @lru_cache(1024)
 def _slots_of(kind: type) -> tuple[str, ...]:
-    declaring = (base for base in kind.__mro__ if vars(base).get("__slots__"))
+    declaring = (
+        base for base in kind.__mro__ if vars(base).get("__slots__") or base is defaultdict
+    )
     members = (item for base in declaring for item in vars(base).items())
     return tuple(name for name, member in members if type(member) is MemberDescriptorType)
 
 
 def set_part(owner: Any, key: Any, value: object) -> None:  # noqa: ANN401
     """Set an attribute or an item, or remove it if the value is ``MISSING``."""
-    kind: Any = type(owner)
     if is_a(owner, dict) and value is MISSING:
         owner.pop(key, None)
     elif is_a(owner, dict | list | deque):
         owner[key] = value
     elif is_a(owner, type):
         delattr(owner, key) if value is MISSING else setattr(owner, key, value)
-    elif value is MISSING:
+    else:
+        _set_attribute(owner_of(owner), key, value)
+
+
+def _set_attribute(owner: object, key: str, value: object) -> None:
+    kind: Any = type(owner)
+    if value is MISSING:
         attributes_of(owner).pop(key, None)
     elif key in _FIELDS.get(kind, _slots_of(kind)) or key == "__defaults__":
         object.__setattr__(owner, key, value)
@@ -234,13 +262,13 @@ def are_equal(one: Any, other: Any) -> bool:  # noqa: ANN401
         is_data
         and len(getattr(one, "shape", one)) == len(getattr(other, "shape", other))
         and (digest_of(one) == digest_of(other))
-        and (is_a(one, ARRAYS) or _have_equal_attributes(one, other))
+        and _have_equal_attributes(one, other)
     )
 
 
 def _have_equal_attributes(one: object, other: object) -> bool:
-    """Compare what a subclass of a container has besides its items."""
-    first, second = attributes_of(one), attributes_of(other)
+    """Compare what two containers or arrays have besides their items."""
+    first, second = _attributes_and_slots(one), _attributes_and_slots(other)
     return not (first or second) or digest_of(first) == digest_of(second)
 
 
@@ -352,7 +380,7 @@ class _DigestPickler(pickle.Pickler):
         elif is_a(obj, SCALARS):
             content = repr(obj)
         elif is_a(obj, CONTAINERS):
-            content = parts_of(obj), dict(attributes_of(obj))
+            content = parts_of(obj), _attributes_and_slots(obj)
         elif is_a(obj, _OPENED_TYPES) or dataclasses.is_dataclass(type(obj)):
             content = parts_of(obj)
         elif is_a(obj, UserDict):  # such as the output of a tokenizer

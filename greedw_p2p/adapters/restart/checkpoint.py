@@ -13,7 +13,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property
 from pathlib import Path, PurePath
-from types import ModuleType
+from types import MappingProxyType
 from typing import Any, Final, Self, TypeAlias
 
 import numpy as np
@@ -182,8 +182,17 @@ class ChangedAttributes:
     the attributes that are neither plain data nor a pickled result, such as an open file.
     """
 
-    def __init__(self, owners: Collection[object], ignored: Collection[str] = ()) -> None:
-        """Record the values at the start of the training."""
+    def __init__(
+        self,
+        owners: Collection[object],
+        ignored: Collection[str] = (),
+        imported: Mapping[Hashable, object] = MappingProxyType({}),
+    ) -> None:
+        """Record the values at the start of the training.
+
+        ``imported`` has objects that a restart creates by imports, and may grow.
+        """
+        self._imported: Final = imported
         self._owners: dict[tuple[str, int], object] = {}
         for owner in owners:
             kind = type(owner).__name__
@@ -192,25 +201,37 @@ class ChangedAttributes:
         self._initial = {(key, name): _marked(value) for key, name, value in self._all()}
         self._has_warned = False
 
+    def add(self, key: tuple[str, int], attributes: Mapping[str, object]) -> None:
+        """Record the initial values of an owner's further attributes."""
+        vars(self).pop("_known_objects", None)
+        self._initial.update({(key, name): _marked(one) for name, one in attributes.items()})
+
     def state(self) -> dict[tuple[tuple[str, int], str], _Stored]:
         """Return each changed attribute in its stored form, or None if it cannot be restored."""
         state: dict[tuple[tuple[str, int], str], _Stored] = {}
+        imported = set(map(id, list(self._imported.values())))
         for key, name, value in self._all():
             before, versions = self._initial.get((key, name), (None, None))
-            if before is not None and is_lazy_import(before.value) and is_a(value, ModuleType):
-                continue  # a restart imports it at its next use
-            if (
+            if id(value) in imported and (before is None or before.value is not value):
+                state[key, name] = self._pickle(value, self._imported)  # only a further name
+            elif (
                 before is None
                 or not self.has_initial_objects(key, name, value)
                 or _versions_in(before) != versions
             ):
                 has_same_type = before is not None and type(before.value) is type(value)
                 stored = _encode_attribute(_plain(value) if has_same_type else value)
-                state[key, name] = self._pickle(value, (key, name)) if stored is None else stored
+                if stored is None:
+                    stored = self._pickle(value, self._known_besides(value, (key, name)))
+                state[key, name] = stored
         return state
 
-    def _pickle(self, value: object, place: Hashable) -> _Stored:
-        known = {name: one for name, one in self._known_objects.items() if name != place}
+    def _known_besides(self, value: object, place: Hashable) -> dict[Hashable, object]:
+        imported = {name: one for name, one in self._imported.items() if one is not value}
+        return imported | {name: one for name, one in self._known_objects.items() if name != place}
+
+    @staticmethod
+    def _pickle(value: object, known: Mapping[Hashable, object]) -> _Stored:
         content = try_pickle(value, known)
         return None if content is None else {_PICKLE: _as_tensor(content)}
 
@@ -243,7 +264,10 @@ class ChangedAttributes:
             current: Any = attributes.get(name)
             if is_lazy_import(current):  # the script has used it, and its module shares the value
                 current = attributes[name] = current.resolve()
-            if value is not None and is_a(current, Enum):
+            is_reference = any(value is one for one in self._imported.values())
+            if is_reference:
+                attributes[name] = value
+            elif value is not None and is_a(current, Enum):
                 attributes[name] = class_of(current)(value)
             elif type(_plain(current)) is type(value) and type(value) in {list, dict}:
                 set_content(current, value)  # the script may have another reference to it
@@ -255,7 +279,8 @@ class ChangedAttributes:
 
     def _decode(self, stored: Any) -> Any:  # noqa: ANN401
         if is_a(stored, dict) and _PICKLE in stored:
-            return unpickle(stored[_PICKLE].numpy(force=True).tobytes(), self._known_objects)
+            known = {**self._imported, **self._known_objects}
+            return unpickle(stored[_PICKLE].numpy(force=True).tobytes(), known)
         return _decode_attribute(stored)
 
     def _all(self) -> Iterator[tuple[tuple[str, int], str, Any]]:

@@ -48,9 +48,9 @@ class LoopVariables:
         self._refresh(model)
         directory = os.path.dirname(frame.f_code.co_filename)
         objects = {id(v): v for _, v in named if _is_helper(v, directory)}.values()
-        self._changed = ChangedAttributes([*self._copies, *objects])
-        self._models = SecondModels([*self._copies, *objects], model)
         self._others: Final = ScriptVariables(model, covered=[frame, frame.f_globals, *objects])
+        self._changed = ChangedAttributes([*self._copies, *objects], imported=self._others.imported)
+        self._models = SecondModels([*self._copies, *objects], model)
 
     def state(self, module: Module) -> dict[str, Any]:
         """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
@@ -74,6 +74,7 @@ class LoopVariables:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Load the result of ``state``, and warn of the variables that it lacks."""
+        self._others.repeat_imports(state.get("others", {}))  # they may change any variable
         before = [dict(vars(copy)) for copy in self._copies]
         self._models.restore(state.get("models", {}))
         self._changed.restore(state["changed"])

@@ -8,7 +8,8 @@ import io
 import pickle
 import sys
 from collections.abc import Hashable, Mapping
-from types import FunctionType
+from importlib import import_module
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
@@ -49,6 +50,8 @@ class _Pickler(pickle.Pickler):
         return self._names.get(id(obj))
 
     def reducer_override(self, obj: object) -> Any:  # noqa: ANN401
+        if type(obj) is ModuleType and sys.modules.get(obj.__name__) is obj:
+            return import_module, (obj.__name__,)
         module = type(obj).__module__
         is_listed = is_own_module(module) or module.partition(".")[0] in _PACKAGES
         is_refused = type(obj) is object or not is_listed or _REFUSED_CLASSES & class_names(obj)

@@ -4,14 +4,16 @@ The set-up creates them again, so a restart would otherwise repeat the first ste
 """
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from greedw_p2p.adapters.inputs.input_records import Path, name_of, resolve
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.loaders.plain_values import decode, encode, is_generator
 from greedw_p2p.adapters.objects.contents import parts_of, set_part
+from greedw_p2p.adapters.restart.late_imports import import_again
+from greedw_p2p.adapters.script_code.own_code import own_modules
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
 
@@ -23,7 +25,9 @@ _KEY_TYPES: Final = frozenset({str, int, tuple})
 
 def own_generator_states(search: InputSearch) -> list[tuple[Path, bytes]]:
     """Return the generators that a step can reach or a global variable has, with their paths."""
-    holders = [(one.path, one.parts or {}) for one in search.inputs()]
+    holders: list[tuple[Path, Mapping[Any, Any]]]
+    holders = [((name,), parts_of(sys.modules[name])) for name in own_modules()]
+    holders += ((one.path, one.parts or {}) for one in search.inputs())
     holders.append((("__main__",), parts_of(sys.modules["__main__"])))
     generators = {
         id(part): ((*path, key), part)
@@ -49,6 +53,8 @@ def restore_generators(search: InputSearch, states: Iterable[tuple[Path, bytes]]
     roots = search.roots()
     lost: list[str] = []
     for path, state in states:
+        if path[0] not in roots and path[0] not in sys.modules:
+            import_again(path[0])
         try:
             holder = resolve(roots, path[:-1])
             current = parts_of(holder).get(path[-1])

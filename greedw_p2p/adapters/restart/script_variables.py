@@ -3,6 +3,9 @@
 A search at the training call starts from the script's frames and from the framework's objects. It
 follows only the script's own modules, classes, functions and small objects, and names each variable
 by its first path. A restarted set-up creates the same paths.
+
+Each module of the script that this search does not reach gets its own, at the training call or as
+soon as it has been imported. A restart repeats those imports.
 """
 
 import argparse
@@ -10,7 +13,7 @@ import ctypes
 import inspect
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import dropwhile, takewhile
@@ -27,15 +30,26 @@ from typing import Any, Final, NamedTuple
 
 from greedw_p2p.adapters.inputs.class_code import assigned_attributes
 from greedw_p2p.adapters.loaders.plain_values import is_generator
-from greedw_p2p.adapters.objects.contents import ARRAYS, is_a, set_content
+from greedw_p2p.adapters.objects.contents import (
+    ARRAYS,
+    CONTAINERS,
+    IMMUTABLE_CONTAINERS,
+    SCALARS,
+    Attributes,
+    can_have_attributes,
+    is_a,
+    parts_of,
+    set_content,
+    set_part,
+)
 from greedw_p2p.adapters.recipes.recipe import named_tensors
 from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes
 from greedw_p2p.adapters.restart.histories import HISTORIES
+from greedw_p2p.adapters.restart.late_imports import import_again, watch_imports
 from greedw_p2p.adapters.restart.nested_items import NestedItems
 from greedw_p2p.adapters.restart.second_models import SecondModels
-from greedw_p2p.adapters.script_code.lazy_imports import unloaded_modules
-from greedw_p2p.adapters.script_code.origins import call_stack, module_name
-from greedw_p2p.adapters.script_code.own_code import is_own_module
+from greedw_p2p.adapters.script_code.origins import call_stack, class_of, module_name
+from greedw_p2p.adapters.script_code.own_code import is_own_module, own_modules
 from greedw_p2p.limits import MIB
 from greedw_p2p.program_errors import format_names
 from greedw_p2p.programs.host import print_warning
@@ -61,6 +75,9 @@ class Script:
     """A copy of all variables as attributes. A restart's warning shows the name of this class."""
 
 
+_COPY_KEY: Final = Script.__name__, 0
+
+
 class _Holder(NamedTuple):
     """An object with variables."""
 
@@ -82,46 +99,78 @@ class ScriptVariables:
             covered: the objects, namespaces and frames whose own variables are saved elsewhere.
         """
         self._model: Final = model
-        self._holders: Final = _find_holders(owners, covered)
-        self._unloaded: Final = unloaded_modules()
         self._covered: Final = set(map(id, covered))
+        self._search: Final = _HolderSearch(owners, self._covered)
+        self._holders: Final = self._search.holders
+        self._modules: Final[dict[str, bytes]] = {}
+        """The modules that have their own search, with the generators' states for their imports."""
+
+        self.imported: Final[dict[Hashable, object]] = {}
+        """The mutable objects in the variables of those modules, as their imports left them."""
+
         self._copy: Final = Script()
-        self._data: Final = {id(value): value for _, value in self._all() if is_large(value)}
+        self._data: Final = {
+            id(value): value for _, value in self._all(self._holders) if is_large(value)
+        }
         self._refresh()
-        self._changed: Final = ChangedAttributes([self._copy, SimpleNamespace(model=model)])
+        self._changed: Final = ChangedAttributes(
+            [self._copy, SimpleNamespace(model=model)], imported=self.imported
+        )
         self._models: Final = SecondModels([self._copy], model)
+        self._add_modules(n for n in own_modules() if not self._search.has_seen(sys.modules[n]))
+        watch_imports(self._add_modules)
 
     def state(self, module: Module) -> dict[str, Any]:
         """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
         with HISTORIES.comparing_once():
             opaque = self._refresh(module)
             changed = self._changed.state()
-        key = Script.__name__, 0
         for name, value in opaque.items():  # only a step shows which tensors a job's state has
-            if self._changed.has_initial_objects(key, name, value):
-                changed.pop((key, name), None)
+            if self._changed.has_initial_objects(_COPY_KEY, name, value):
+                changed.pop((_COPY_KEY, name), None)
         models = self._models.state(lambda: named_tensors(module).values())
-        unwatched = sorted(filter(is_own_module, self._unloaded))
-        return {"changed": changed, "models": models, "unwatched": unwatched}
+        return {"changed": changed, "models": models, "modules": dict(self._modules)}
+
+    def repeat_imports(self, state: Mapping[str, Any]) -> None:
+        """Import the modules that had been loaded at the time of a state. Idempotent."""
+        for name, generators in state.get("modules", {}).items():
+            if name not in self._modules and import_again(name, generators):
+                self._add_modules([name], generators)
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the result of ``state``, and warn of the variables that it lacks."""
+        self.repeat_imports(state)
         self._refresh()
         before = dict(vars(self._copy))
         self._models.restore(state["models"])
         self._changed.restore(state["changed"])
+        lost: list[str] = []
         for name, value in vars(self._copy).items():
             path, _, variable = name.rpartition(".")
-            if value is not before.get(name, OPAQUE) and path in self._holders:
+            if value is before.get(name, OPAQUE):
+                continue
+            if path in self._holders:
                 self._holders[path].write(variable, value)
-        if modules := state.get("unwatched"):
-            print_warning(
-                f"the restart cannot restore the variables of {format_names(modules)}, which a "
-                "lazy import has loaded during the training. If they change, import it without lazy"
-            )
+            else:
+                lost.append(name)
+        if lost:
+            print_warning(f"the restart cannot restore {format_names(lost)}")
 
-    def _all(self) -> Iterator[tuple[str, Any]]:
-        for path, holder in self._holders.items():
+    def _add_modules(self, names: Iterable[str], generators: bytes = b"") -> None:
+        """Record the variables of further modules. A step may be running, so read no others."""
+        variables: dict[str, Any] = {}
+        for name in names:
+            if name in sys.modules and name not in self._modules:
+                self._modules[name] = generators
+                variables.update(self._all(self._search.add_module(name)))
+        large = {name: value for name, value in variables.items() if is_large(value)}
+        self._data.update({id(value): value for value in large.values()})
+        self.imported.update({name: one for name, one in variables.items() if _is_mutable(one)})
+        self._changed.add(_COPY_KEY, variables | dict.fromkeys(large, OPAQUE))
+        self._models.add(variables)
+
+    def _all(self, holders: Mapping[str, _Holder]) -> Iterator[tuple[str, Any]]:
+        for path, holder in list(holders.items()):  # another thread may import a module
             for name, value in _public(holder.read()):
                 is_namespace = is_a(value, dict) and id(value) in self._covered
                 if not (is_namespace or is_generator(value)):  # see script_generators.py
@@ -144,7 +193,7 @@ class ScriptVariables:
             # A view of the weights, as in model.state_dict(), must keep following them.
             return nbytes > bytes_max or not weights.isdisjoint(map(storage_of, arrays))
 
-        variables = dict(self._all())
+        variables = dict(self._all(self._holders))
         opaque = {name: value for name, value in variables.items() if is_opaque(value)}
         vars(self._copy).clear()
         vars(self._copy).update(variables | dict.fromkeys(opaque, OPAQUE))
@@ -154,6 +203,11 @@ class ScriptVariables:
 def is_large(value: object) -> bool:
     """Return whether a value has so many items that it is taken for data."""
     return NestedItems(value, _ITEMS_MAX + 1).count > _ITEMS_MAX
+
+
+def _is_mutable(value: object) -> bool:
+    """Return whether a copy could not replace an object. A pickle names code by itself."""
+    return not is_a(value, (*SCALARS, *IMMUTABLE_CONTAINERS, ModuleType, type))
 
 
 def arrays_in(value: object) -> list[Any]:
@@ -174,32 +228,57 @@ def _write_local(frame: FrameType, name: str, value: object) -> None:
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
 
 
-def _find_holders(owners: Collection[object], covered: Collection[object]) -> dict[str, _Holder]:
-    """Return the script's objects with variables, by their paths."""
-    callers = (one for one in call_stack() if not one.f_code.co_flags & inspect.CO_GENERATOR)
-    outer = dropwhile(lambda frame: not _is_own_frame(frame), callers)
-    frames = list(takewhile(_is_own_frame, outer))
-    roots: list[object] = [sys.modules["__main__"], *frames, *owners]
-    pending = deque((_root_name(one), one) for one in roots)
-    holders: dict[str, _Holder] = {}
-    seen: dict[int, object] = {}
-    extended, skipped = set(map(id, owners)), set(map(id, covered))
-    while pending and len(holders) < _HOLDERS_MAX:
-        path, value = pending.popleft()
-        if id(value) in seen:
-            continue
-        seen[id(value)] = value
-        while path in holders:
-            path += "'"
-        holder = _extension_of(value) if id(value) in extended else _holder_of(value)
-        parts = [] if holder is None else list(_public(holder.read()))
-        if id(value) in extended:  # the framework stores some of the script's functions
-            parts = list(_public(attributes_of(value)))
-        if holder is not None and skipped.isdisjoint((id(value), id(attributes_of(value)))):
-            holders[path] = holder
-        pending.extend((f"{path}.{name}", part) for name, part in parts)
-        pending.extend(_further_parts(path, value))
-    return holders
+class _HolderSearch:
+    """Finds the script's objects with variables, and names them by their paths."""
+
+    def __init__(self, owners: Collection[object], covered: set[int]) -> None:
+        """Search from the script's frames and the ``owners``. ``covered`` has ids of objects."""
+        self.holders: Final[dict[str, _Holder]] = {}
+        self._extended: Final = set(map(id, owners))
+        self._covered: Final = covered
+        self._seen: Final[dict[int, object]] = {}
+        callers = (one for one in call_stack() if not one.f_code.co_flags & inspect.CO_GENERATOR)
+        outer = dropwhile(lambda frame: not _is_own_frame(frame), callers)
+        roots: list[object] = [sys.modules["__main__"], *takewhile(_is_own_frame, outer), *owners]
+        self._search([(_root_name(one), one) for one in roots], self._seen, enters_modules=True)
+
+    def has_seen(self, value: object) -> bool:
+        """Return whether a search has reached an object."""
+        return id(value) in self._seen
+
+    def add_module(self, name: str) -> dict[str, _Holder]:
+        """Search from a module without entering others, and return the new holders."""
+        module = sys.modules[name]
+        # The checks before a restart may have imported it, but its paths must be the stored ones.
+        seen = {} if self.has_seen(module) else self._seen
+        return self._search([(f"<{name}>", module)], seen, enters_modules=False)
+
+    def _search(
+        self, roots: Iterable[tuple[str, object]], seen: dict[int, object], *, enters_modules: bool
+    ) -> dict[str, _Holder]:
+        pending = deque(roots)
+        holders: dict[str, _Holder] = {}
+        while pending and len(holders) < _HOLDERS_MAX:
+            path, value = pending.popleft()
+            if id(value) in seen:
+                continue
+            seen[id(value)] = value
+            while path in holders or path in self.holders:
+                path += "'"
+            is_extended = id(value) in self._extended
+            holder = _extension_of(value) if is_extended else _holder_of(value)
+            parts = [] if holder is None else list(_public(holder.read()))
+            if is_extended:  # the framework stores some of the script's functions
+                parts = list(_public(attributes_of(value)))
+            if holder and self._covered.isdisjoint((id(value), id(attributes_of(value)))):
+                holders[path] = holder
+            found = (
+                *((f"{path}.{name}", part) for name, part in parts),
+                *_further_parts(path, value),
+            )
+            pending.extend(one for one in found if enters_modules or not is_a(one[1], ModuleType))
+        self.holders.update(holders)
+        return holders
 
 
 def _is_own_frame(frame: FrameType) -> bool:
@@ -218,7 +297,7 @@ def _public(variables: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def _holder_of(value: Any) -> _Holder | None:  # noqa: ANN401
+def _holder_of(value: Any) -> _Holder | None:  # noqa: ANN401, PLR0911
     if is_a(value, FrameType):
         if value.f_locals is value.f_globals:
             return None
@@ -227,6 +306,8 @@ def _holder_of(value: Any) -> _Holder | None:  # noqa: ANN401
         return _Holder(partial(_content_of, value), partial(setattr, value))
     if is_a(value, MappingProxyType) and type(mapping_behind(value)) is dict:
         return _proxy_holder(mapping_behind(value))
+    if is_a(value, (*CONTAINERS, *ARRAYS)):
+        return _attributes_holder(value) if can_have_attributes(class_of(value)) else None
     if is_a(value, type):
         is_own = is_own_module(value.__module__)
         return _Holder(partial(vars, value), partial(setattr, value)) if is_own else None
@@ -238,6 +319,17 @@ def _holder_of(value: Any) -> _Holder | None:  # noqa: ANN401
         is_own = is_a(value, (SimpleNamespace, argparse.Namespace)) or _is_helper(value)
     attributes = attributes_of(value) if is_own else None
     return None if attributes is None else _Holder(lambda: attributes, attributes.__setitem__)
+
+
+def _attributes_holder(owner: object) -> _Holder:
+    """Return the attributes of a container or an array, without a library's private ones."""
+    attributes = Attributes(owner)
+    is_own = is_own_module(type(owner).__module__)
+
+    def read() -> dict[str, Any]:
+        return {n: one for n, one in parts_of(attributes).items() if is_own or str(n)[:1] != "_"}
+
+    return _Holder(read, partial(set_part, attributes))
 
 
 def _proxy_holder(mapping: object) -> _Holder:

@@ -21,15 +21,23 @@ class SecondModels:
         """Record the tensors at the start of the training."""
         self._model: Final = model
         self._modules: Final[dict[str, Module]] = {}
+        self._marks: Final[dict[str, tuple[int, int]]] = {}
+        variables: dict[str, object] = {}
         kinds: list[str] = []
         for owner in owners:
             kind = type(owner).__name__
-            for name, value in attributes_of(owner).items():
-                # A job's state has the tensors of an AveragedModel.
-                if is_a(value, torch.nn.Module) and "AveragedModel" not in class_names(value):
-                    self._modules[f"{kind}{kinds.count(kind) or ''}.{name}"] = value
+            prefix = f"{kind}{kinds.count(kind) or ''}"
+            variables |= {f"{prefix}.{name}": one for name, one in attributes_of(owner).items()}
             kinds.append(kind)
-        self._marks: Final = {name: _mark_of(tensor) for name, tensor in self._tensors()}
+        self.add(variables)
+
+    def add(self, variables: Mapping[str, Any]) -> None:
+        """Record the models among further variables."""
+        for name, value in variables.items():
+            # A job's state has the tensors of an AveragedModel.
+            if is_a(value, torch.nn.Module) and "AveragedModel" not in class_names(value):
+                self._modules[name] = value
+        self._marks.update({n: _mark_of(one) for n, one in self._tensors() if n not in self._marks})
 
     def state(self, saved_elsewhere: Callable[[], Iterable[object]]) -> dict[str, Tensor]:
         """Return the changed tensors by name, except those that are saved elsewhere."""

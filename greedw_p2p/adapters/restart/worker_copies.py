@@ -28,6 +28,7 @@ from greedw_p2p.adapters.loaders.loader_layers import base_of
 from greedw_p2p.adapters.objects.contents import (
     CONTAINERS,
     MISSING,
+    Attributes,
     digest_of,
     is_a,
     is_dense,
@@ -235,6 +236,7 @@ class _LoaderReach:
 
         self.ids: Final = set[int]()
         known = {id(one.value): one for one in inputs}
+        attributes = {id(i.value.owner): i.value for i in inputs if is_a(i.value, Attributes)}
         loader = base_of(recipe.loader)
         functions = -1
         while functions != len(self._names.functions):  # each function names further variables
@@ -246,7 +248,7 @@ class _LoaderReach:
                 key = id(pending.pop())
                 if key in known and key not in self.ids:
                     self.ids.add(key)
-                    pending += self._referents(known[key])
+                    pending += *self._referents(known[key]), attributes.get(key)
 
     def reads(self, found: Input, key: Any) -> bool:  # noqa: ANN401
         """Return whether the loader can read a part of a reached input."""
@@ -264,6 +266,7 @@ class _LoaderReach:
         if is_a(value, FunctionType):
             if is_own_module(module := value.__globals__.get("__name__")):
                 self._names.add(value.__code__, module)
+                yield from map(sys.modules.get, self._names.imports[value.__code__])
         elif is_a(value, (property, staticmethod, classmethod)):
             yield value.fget if is_a(value, property) else value.__func__
         else:

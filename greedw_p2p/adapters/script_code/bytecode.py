@@ -7,8 +7,10 @@ a function reads every name in its code, in every way.
 import dis
 import re
 import sys
-from collections.abc import Iterator
-from itertools import repeat
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from importlib.util import resolve_name
+from itertools import accumulate, repeat
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
@@ -59,6 +61,24 @@ def _name_of(instruction: dis.Instruction) -> str:
     if (instruction.opname, instruction.argrepr) == ("BINARY_OP", "[]"):
         return "BINARY_SUBSCR"
     return _SYNONYMS.get(instruction.opname, instruction.opname)
+
+
+def imported_modules(steps: Sequence[Instruction], module: str) -> Iterator[str]:
+    """Yield the full names of the modules that a function of ``module`` may import.
+
+    They include their packages, and the names after ``from``, which may be submodules.
+    """
+    if not is_readable():
+        yield from {one.argval: None for one in steps if one.argval in sys.modules}
+        return
+    package = getattr(sys.modules.get(module), "__package__", None)
+    for index, one in enumerate(steps):
+        if one.opname == "IMPORT_NAME":
+            level, members = (argument.argval for argument in steps[index - 2 : index])
+            with suppress(ImportError):  # a relative import outside a package
+                name = resolve_name("." * level + one.argval, package)
+                yield from accumulate(name.split("."), "{}.{}".format)
+                yield from (f"{name}.{member}" for member in members or ())
 
 
 def nested_code(code: CodeType) -> Iterator[CodeType]:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from greedw_p2p.adapters.script_code.bytecode import (
     Instruction,
+    imported_modules,
     instructions_of,
     is_readable,
     nested_code,
@@ -45,6 +46,11 @@ def is_own_module(name: object) -> bool:
     return name == "__main__" or (isinstance(file, str) and is_own_file(file))
 
 
+def own_modules() -> list[str]:
+    """Return the names of the script's loaded modules, in the order of ``sys.modules``."""
+    return list(filter(is_own_module, list(sys.modules)))
+
+
 @cache
 def is_own_file(file: str) -> bool:
     """Return whether a path is outside the standard library and the installed packages."""
@@ -64,6 +70,9 @@ class ReadNames:
         self.constants: Final = set[str]()
         self.globals: Final[dict[str, set[str]]] = {}
         self.functions: Final = set[CodeType]()
+        self.imports: Final[dict[CodeType, list[str]]] = {}
+        """The modules that each function, or one nested in it, may import."""
+
         self.layers: Final = set[int]()
         """The ids of the called modules of PyTorch itself, which read all their attributes."""
 
@@ -119,6 +128,7 @@ class ReadNames:
         self.functions.add(code)
         instructions = instructions_of(code)
         self._add_computed_reads(code, instructions)
+        self.imports[code] = list(imported_modules(instructions, module))
         for instruction, following in pairwise(instructions):
             if instruction.opname == "LOAD_METHOD":
                 self.methods.add(instruction.argval)
@@ -133,6 +143,7 @@ class ReadNames:
         for constant in code.co_consts:
             if isinstance(constant, CodeType):
                 self.add(constant, module)
+                self.imports[code] += self.imports[constant]
 
     def reads(self, name: object, value: object) -> bool:
         """Return whether an attribute is read, directly or through the property of that name."""

@@ -11,12 +11,18 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from greedw_p2p.adapters.inputs.first_call import FirstCall, FirstCallSetting  # noqa: E402
 from greedw_p2p.adapters.inputs.input_records import MODEL_ROOT, resolve  # noqa: E402
 from greedw_p2p.adapters.inputs.input_search import InputSearch  # noqa: E402
+from greedw_p2p.adapters.objects.contents import owner_of  # noqa: E402
 
 NAMES = "alpha", "beta", "gamma"
 
 
 class Part:
     """A class of the script, whose own attributes are inputs too."""
+
+
+def identity(value):
+    """Each search has its own object for a tensor's attributes."""
+    return type(value), id(owner_of(value))
 
 
 def change(rng, owners, search):
@@ -42,12 +48,12 @@ def test_search_keeps_every_direct_input_of_a_new_search_and_no_outdated_path(se
     search = InputSearch(roots.copy)
     for _ in range(40):
         change(rng, owners, search)
-        kept = {id(one.value): one for one in search.inputs()}
+        kept = {identity(one.value): one for one in search.inputs()}
         for new in InputSearch(roots.copy, search.names).inputs():
             if new.is_direct:
-                assert kept[id(new.value)].is_direct
-                assert (kept[id(new.value)].parts is None) == (new.parts is None)
-        assert all(resolve(roots, one.path) is one.value for one in kept.values())
+                assert kept[identity(new.value)].is_direct
+                assert (kept[identity(new.value)].parts is None) == (new.parts is None)
+        assert all(identity(resolve(roots, one.path)) == key for key, one in kept.items())
 
 
 @pytest.mark.parametrize(
