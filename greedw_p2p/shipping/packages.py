@@ -168,6 +168,12 @@ def missing_modules_error(
     )
 
 
+def replace_install_commands(hint: str, remedy: str) -> str:
+    """Return a hint with one other remedy instead of its commands that install packages."""
+    lines = (line.partition(_INSTALL_HINT)[0].removesuffix("; ") for line in hint.splitlines())
+    return "\n".join(filter(None, (*lines, remedy)))
+
+
 @contextmanager
 def naming_indirect_packages(directory: Path) -> Generator[None]:
     """Add the indirect packages that this interpreter lacks to the hint of a program's error."""

@@ -52,7 +52,8 @@ def test_members_install_packages_and_report_progress_and_refusals(
     refused = greedw(*train, limit_s=WAIT_S)
     assert "Installing the packages of tiny.py" in refused.err
     assert "b cannot run it: no module named 'trainer'" in refused.err
-    assert " speedup==1 trainer==2\nOr let greedw install packages" in refused.err
+    assert refused.err.endswith("run there: greedw up --packages\n")
+    assert "pip install" not in refused.err, "one obstacle gets one recommendation"
 
     assert b.call("consent", packages=True)["programs"] == "members"
     index.is_open.clear()

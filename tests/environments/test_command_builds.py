@@ -208,7 +208,7 @@ def test_host_without_permission_installs_nothing_and_names_the_differences(host
     python, differing, missing = report.warnings
     assert python.endswith("instead of 3.0")
     assert differing == "has other versions: trainer 1 instead of 2"
-    assert "'more>1'" in missing
+    assert missing.startswith("lacks more>1")
     assert "greedw up --packages" in missing
     with pytest.raises(DataSetError, match="no module named 'absent'") as refusal:
         host.provide("absent==1", may_install=False)

@@ -126,7 +126,9 @@ def test_corrupt_or_oversized_program_or_missing_package_is_rejected_with_a_reas
             other.contents[key_of(program.digest)] = lacking
             reason = await other.refusal(changed_spec(spec, program=program))
             assert "no module named 'rarelib'" in reason
-            assert "-m pip install python-rarelib==3.1\nOr let greedw install" in reason
+            assert reason.endswith(
+                "yet. To let greedw install packages, run there: greedw up --packages"
+            )
 
             huge = msgspec.structs.replace(program, digest=ContentDigest(b"x" * 16), nbytes=2**40)
             assert "bytes" in await other.refusal(changed_spec(spec, program=huge))

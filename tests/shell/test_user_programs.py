@@ -162,9 +162,7 @@ def test_machine_that_disallows_programs_can_be_excluded_and_reports_it(
     refused = greedw(*command)
     assert refused.code == 6
     assert "packages and data were not checked yet" in refused.err
-    assert refused.err.endswith(
-        "greedw up --programs --packages\nOr train without it: --without c\n"
-    )
+    assert refused.err.endswith("run on c: greedw up --programs --packages\n")
 
     for begin in ((*command, "--without", "c"), ("resume", "--detach", "--state-dir", b.state_dir)):
         started = greedw(*begin)

@@ -25,7 +25,7 @@ def test_host_installs_declared_and_well_known_packages_with_permission(index, o
     done = office.greedw("run", "--on", "any", "--detach", "fit.py")
     assert done.code == 6
     assert "desk cannot run it: no module named 'gadget', 'lightgbm'" in done.err
-    assert "install 'gadget<2' lightgbm\n" in done.err
+    assert "pip install" not in done.err, "one obstacle gets one recommendation"
     assert "greedw up --packages" in done.err
     assert not index.requests
     office.desk.call("consent", packages=True)

@@ -37,6 +37,7 @@ from greedw_p2p.ids import JobId
 from greedw_p2p.node.events import InstallProgress
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.shipping.packages import replace_install_commands
 
 _PACKAGE_CAUSES: Final = (Cause.MISSING_PACKAGES, Cause.MISSING_MODULE)
 
@@ -152,7 +153,8 @@ class JobEnvironment:
             return _reworded(error, f"{error}\nThe worker {self._fallback}", hint)
         if error.cause is Cause.MISSING_PACKAGES and not self._may_install:
             self.awaits_permission = True
-            return _reworded(error, str(error), f"{error.hint}\n{PERMISSION_HINT}")
+            hint = replace_install_commands(error.hint, PERMISSION_HINT)
+            return _reworded(error, str(error), hint)
         return error
 
     def report_refusal(self, reason: str, diagnosis: Diagnosis) -> None:

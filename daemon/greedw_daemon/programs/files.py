@@ -217,8 +217,7 @@ def programs_forbidden(name: str) -> DataSetError:
     """Return the error of a machine whose owner has not permitted the members' programs."""
     return DataSetError(
         f"{name} does not run programs submitted on other machines",
-        hint=f"If its owner trusts the cluster, run on {name}: greedw up --programs"
-        "\nOr, to also install missing packages: greedw up --programs --packages",
+        hint=f"If its owner trusts the cluster, run on {name}: greedw up --programs --packages",
         cause=Cause.PROGRAMS_FORBIDDEN,
     )
 

@@ -34,9 +34,16 @@ _OVERHEAD_CHARS: Final = 100
 _SHARED_REASONS: Final = {
     Cause.PROGRAMS_FORBIDDEN: "they do not run programs submitted on other machines, so packages "
     "and data were not checked yet. If their owners trust the cluster, run on each: "
-    "greedw up --programs\nOr, to also install missing packages: greedw up --programs --packages"
+    "greedw up --programs --packages"
 }
 """The texts for several machines with one cause, whose own reasons differ only in their names."""
+
+
+_CAUSES_WITH_REMEDIES: Final = frozenset({
+    Cause.MISSING_CREDENTIALS, Cause.MISSING_MODULE, Cause.MISSING_PACKAGES, Cause.NEEDS_RESTART,
+    Cause.PROGRAMS_FORBIDDEN,
+})  # fmt: skip
+"""Their reasons say how the machine can take part, so excluding it is not recommended too."""
 
 
 class Refusal(NamedTuple):
@@ -120,7 +127,8 @@ class Refusals:
                 for member, reason in self.reasons.items()
             )
         )
-        ending = _exclusion_hint(context, spec, origin, self.reasons)
+        others = [m for m, one in self._diagnoses.items() if one.cause not in _CAUSES_WITH_REMEDIES]
+        ending = "" if origin in self.reasons else _exclusion_hint(context, spec, others)
         ending = ending or self._unsuitable_hint(context, spec)
         if awaited and needs_all_answers(spec):
             names = join_names(sorted(context.name_of(member.node) for member in awaited))
@@ -162,13 +170,10 @@ def grouped(refusals: Iterable[Refusal]) -> list[tuple[str, str]]:
     ]
 
 
-def _exclusion_hint(
-    context: Context, spec: JobSpec, origin: MemberId, refused: Collection[MemberId]
-) -> str:
+def _exclusion_hint(context: Context, spec: JobSpec, refused: Collection[MemberId]) -> str:
     """Return a hint to train without the refusing members, if the job allows that."""
     config = context.config
-    supports_exclusion = spec.kind in {*training_kinds(), PROGRAM} and origin not in refused
-    if config is None or not supports_exclusion:
+    if config is None or not refused or spec.kind not in {*training_kinds(), PROGRAM}:
         return ""
     without = {*spec.exclusion.among(config.nodes), *(member.node for member in refused)}
     if exclusion_error(config, without, str):

@@ -113,10 +113,9 @@ def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -
     assert cluster.hosts[0].replies[0].error == (
         "host-1 and host-2 cannot run it: they do not run programs submitted on other machines, so "
         "packages and data were not checked yet. If their owners trust the cluster, run on each: "
-        "greedw up --programs\nOr, to also install missing packages: greedw up --programs "
-        "--packages\n"
+        "greedw up --programs --packages\n"
         "host-3 and host-4 cannot run it: no file 'x.csv'\n"
-        "Or train without them: --without host-1 --without host-2 --without host-3 --without host-4"
+        "Or train without them: --without host-3 --without host-4"
     )
     assert [note.event for note in cluster.hosts[1].notes].count("job refused here") == 1
 

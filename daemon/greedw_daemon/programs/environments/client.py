@@ -20,7 +20,7 @@ from greedw_p2p.errors import Cause, DataSetError
 
 DIRECTORY: Final = "environments"
 
-PERMISSION_HINT: Final = "Or let greedw install packages, by running there: greedw up --packages"
+PERMISSION_HINT: Final = "To let greedw install packages, run there: greedw up --packages"
 
 BUILD_TIMEOUT_S: Final = 3 * 3600.0
 """Timeout of a build, enough for a CUDA build of PyTorch at 3 Mbit/s. uv ends a stalled download

@@ -37,11 +37,14 @@ from greedw_daemon.programs.environments.gpu_builds import (
 from greedw_daemon.programs.environments.other_interpreter import interpreter_at
 from greedw_daemon.programs.environments.uv_process import UvError
 from greedw_p2p.errors import Cause, DataSetError
-from greedw_p2p.program_errors import install_command
 from greedw_p2p.shipping.accelerators import FRAMEWORK_CHOOSERS, FRAMEWORKS
 from greedw_p2p.shipping.distributions import PYTORCH, Inventory, name_of
 from greedw_p2p.shipping.interpreter import Interpreter
-from greedw_p2p.shipping.packages import PackageList, missing_modules_error
+from greedw_p2p.shipping.packages import (
+    PackageList,
+    missing_modules_error,
+    replace_install_commands,
+)
 
 _RETRY_S: Final = 3600.0
 """Time for which a failure to get the project's Python or PyTorch is not repeated."""
@@ -207,9 +210,8 @@ class CommandEnvironment:
             hint = _OUTAGE_HINT if _is_outage(self._failure) else error.hint
             raise DataSetError(text, hint=hint, cause=self._failure.cause or error.cause)
         if self._session is None and error.cause is Cause.MISSING_PACKAGES:
-            raise DataSetError(
-                str(error), hint=f"{error.hint}\n{PERMISSION_HINT}", cause=error.cause
-            )
+            hint = replace_install_commands(error.hint, PERMISSION_HINT)
+            raise DataSetError(str(error), hint=hint, cause=error.cause)
         raise error
 
     def _check_pins(self, provided: _Provided) -> None:
@@ -228,8 +230,7 @@ class CommandEnvironment:
         text = f"it has {found}, but the project declares {', '.join(pins)}"
         hint = "Declare a version that it can get, or remove the version from the declaration"
         if self._session is None:
-            command = install_command(pins, self._base.python)
-            hint = f"Change the declaration, or install that there: {command}\n{PERMISSION_HINT}"
+            hint = PERMISSION_HINT
         elif self._failure is not None and _is_outage(self._failure):
             hint = _OUTAGE_HINT
         reasons = (self._failure, *self._warnings, *map(provided.reasons.get, pins))
@@ -260,8 +261,7 @@ class CommandEnvironment:
             str(one) for name, one in sorted(unmet.items()) if name not in inventory.versions
         ]
         if self._session is None and missing:
-            command = install_command(missing, self._base.python)
-            yield f"lacks packages of the project. Install them there: {command}. {PERMISSION_HINT}"
+            yield f"lacks {', '.join(missing)}. {PERMISSION_HINT}"
         elif missing:
             reason = next(filter(None, map(provided.reasons.get, missing)), "")
             yield f"lacks {', '.join(missing)}" + (reason and f". The first error was: {reason}")
