@@ -427,7 +427,7 @@ def _check_variables(program: Program, backend: ModelBackend, recipe: ModelRecip
         raise ProgramError(
             f"loss() in {program.name} changes the variable {name}, on which the training depends. "
             "Each machine would have its own, and checkpoints would lack it",
-            hint="keep it in a buffer of the model: register_buffer()",
+            hint="use register_buffer() for it, and --micro-batch N, which may change the result",
         )
 
 

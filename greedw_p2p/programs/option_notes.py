@@ -60,8 +60,8 @@ def _sharing_advice(inspection: Inspection) -> str:
     if inspection.splitting.obstacle == BATCH_NORM_OBSTACLE:
         return "--fastest splits batches anyway, which changes the result"
     return (
-        "To use all machines, give --local-steps, or return (sum, weight) if the loss is a "
-        "weighted mean"
+        "To use all machines, return (sum, weight) if the loss is a weighted mean, and otherwise "
+        "give --local-steps N"
     )
 
 

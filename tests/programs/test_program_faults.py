@@ -314,9 +314,9 @@ def test_round_that_runs_out_of_memory_later_reports_the_fault(make_program: Mak
 
 def test_a_weight_for_some_batches_only_is_refused(make_program: MakeProgram) -> None:
     source = loss("if len(batch[0]) == 2: " + LAST, "return " + LAST[7:] + ", 4")
-    rounds = Rounds(spec_of(make_program(source)))
-    rounds.sum()
-    assert "returned a weight for some batches only" in rounds.metric_sums.fault
+    with pytest.raises(ProgramError, match="a weight for some batches only") as error:
+        Rounds(spec_of(make_program(source))).sum()
+    assert "(sum, weight) for all of them" in f"{error.value} {error.value.hint}"
 
 
 @pytest.mark.parametrize(

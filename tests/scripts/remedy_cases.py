@@ -30,11 +30,12 @@ class Case(NamedTuple):
     options: str = ""
     start: str = "--together"
     keeps_change: bool = False
+    prelude: str = PRELUDE
 
     def source(self, *, is_corrected: bool) -> str:
         omitted = "-" if is_corrected else "+"
         kept = re.sub(rf"(?m)^ +[{omitted}] .*\n", "", self.script)
-        return PRELUDE + dedent(re.sub(r"(?m)^( +)[-+] ", r"\1  ", kept))
+        return self.prelude + dedent(re.sub(r"(?m)^( +)[-+] ", r"\1  ", kept))
 
 
 METRICS = '`return loss, {"correct": predicted == labels}`, and add up step.sums["correct"]'

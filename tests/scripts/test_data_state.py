@@ -1,6 +1,7 @@
 """Checks, restarts and further jobs keep the state of a script's data and generators."""
 
 import json
+import shutil
 from functools import partial
 from importlib.util import find_spec
 from warnings import catch_warnings
@@ -210,6 +211,7 @@ def test_job_takes_over_if_the_workers_lack_nothing_of_their_own(run, framework,
 def save_and_restart(package, arguments, *, own_steps, **options):
     """Restart a script from a state that it has saved without a hand-over."""
     checkpoint = arguments[0].with_name("restart")
+    shutil.rmtree(checkpoint, ignore_errors=True)  # of the test's earlier run
 
     def restart(run, recipe):
         training = RemoteTraining(recipe, run)
@@ -257,6 +259,16 @@ def test_restarted_workers_that_get_another_object_end_the_run(run, script):
     assert "factors" in error
 
 
+@pytest.mark.parametrize("framework", ["loop", "lightning"])
+def test_restart_works_if_the_data_changes_between_epochs_as_that_error_advises(run, framework):
+    _, [error], _ = run(f"{framework} list:6 list:7 workers", 9, refused_restart)
+    assert "change the data between two epochs, with persistent_workers=False" in error
+
+    weights, warnings, _ = run(f"{framework} list:6 workers", 9, save_and_restart)
+
+    assert (weights, warnings) == (run(f"{framework} list:6 workers")[0], [])
+
+
 def refused_restart(package, arguments, **options):
     run_script = forked_jobs.run_script
 
@@ -264,7 +276,7 @@ def refused_restart(package, arguments, **options):
         try:
             return run_script(*args, **kwargs)
         except ProgramError as error:
-            return [str(error)], []
+            return [f"{error}; {error.hint}"], []
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(forked_jobs, "run_script", returning_error)
@@ -297,6 +309,26 @@ def test_restart_with_persistent_workers_continues_the_dropout(run, framework, s
     script = f"{framework} workers persistent dropout"
 
     assert run(script, step, save_and_restart)[0] == run(script)[0]
+
+
+@pytest.mark.parametrize(
+    ("options", "remedy", "corrected"),
+    [
+        (
+            "lightning persistent-validation dropout",
+            "persistent_workers=False",
+            "lightning dropout",
+        ),
+        ("loop global-draws workers long-epoch", "num_workers=0", "loop global-draws long-epoch"),
+    ],
+)
+def test_restart_has_pythons_draws_after_the_remedy_of_its_note(run, options, remedy, corrected):
+    _, notes, _ = run(options, 9, restart_with_notes)
+    assert sum(f"{remedy} avoids that" in one for one in notes) == 1
+
+    weights, notes, _ = run(corrected, 9, restart_with_notes)
+
+    assert (weights, notes) == (run(corrected)[0], [])
 
 
 def test_restart_says_that_persistent_validation_workers_can_shift_the_dropout(run):

@@ -2,12 +2,16 @@
 
 import re
 import shlex
+import sys
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import indent
 
 import pytest
 
+from greedw_daemon.emulation.conditions import NodeConditions
+from greedw_daemon.harness.lab import set_conditions
+from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, assert_both_compute
 from tests.scripts.remedy_cases import CASES, HOST_CASES, PRELUDE, RANK_CASES
 
@@ -83,7 +87,7 @@ def test_second_machine_runs_all_of_a_script_that_has_no_other_remedy(run, name)
 
 
 def allow_programs(greedw, cluster):
-    done = greedw("up", "--programs", "--state-dir", cluster.daemons["b"].state_dir)
+    done = greedw("up", "--programs", "--packages", "--state-dir", cluster.daemons["b"].state_dir)
     assert done.code == 0, done
 
 
@@ -95,7 +99,7 @@ def lift_limits(_greedw, cluster):
 @pytest.mark.parametrize(
     ("settings", "remedy", "follow"),
     [
-        ({}, "run on b: greedw up --programs", allow_programs),
+        ({}, "run on b: greedw up --programs --packages", allow_programs),
         (ENVIRONMENT | {"GREEDW_ACCEPT_DATA": "1MB"}, "greedwd --accept-data SIZE", lift_limits),
         (ENVIRONMENT | {"GREEDW_FREE_DISK": "900TB"}, "lower greedwd --free-disk", lift_limits),
     ],
@@ -134,6 +138,55 @@ def test_added_machine_computes_after_a_run_without_another_one(greedw, start_gr
     cluster.wait_for_members("ab")
 
     assert_both_compute(greedw(*start, "--together", "script.py", limit_s=WAIT_S))
+
+
+LARGE_MODEL = """
+from fixed_measurements import fix_speeds, work
+fix_speeds()
+model = nn.Sequential(nn.Linear(4, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 2))
+def slow_loss(model, batch):
+    work((0.055 if "GREEDW_MEMBER" in os.environ else 0.05) * len(batch[0]))
+    return loss(model, batch)
+sgd = torch.optim.SGD(model.parameters(), 0.001)
+for step in greedw.train(model, DataLoader(data, 8), sgd, slow_loss, steps=20_000):
+    if os.path.exists("../end"):
+        break
+"""
+
+
+def test_second_machine_computes_after_the_remedy_for_slow_links(start_greedw, prepare):
+    cluster = prepare("a", "b")
+    set_conditions(cluster, dict.fromkeys("ab", NodeConditions(up_mbit=10, down_mbit=10)))
+    for daemon in cluster.daemons.values():
+        daemon.environment |= ENVIRONMENT
+    cluster.start()
+    cluster.form()
+    Path("script.py").write_text(PRELUDE + LARGE_MODEL)
+    start = "run", "--state-dir", cluster.first.state_dir
+
+    def has_shared_rounds():
+        jobs = cluster.daemons["b"].status()["jobs"]
+        return any(sorted((one["timing"] or {}).get("machines", ())) == ["a", "b"] for one in jobs)
+
+    def has_declined():
+        paths = (run.outputs[1] for run, _ in RunDirectory.all(cluster.first.state_dir))
+        return any(p.exists() and "would not be clearly faster" in p.read_text() for p in paths)
+
+    def errors_of(words, until):
+        Path("../end").unlink(missing_ok=True)
+        viewer = start_greedw(*start, *shlex.split(words))
+        try:
+            cluster.wait_for(until, WAIT_S, until.__name__)
+        finally:
+            Path("../end").touch()
+            errors = viewer.communicate(timeout=WAIT_S)[1]
+            sys.stdout.write(errors)
+        assert viewer.returncode == 0
+        return errors
+
+    assert "--fastest" in errors_of("script.py", has_declined)
+
+    assert "The job continues the training" in errors_of("--fastest script.py", has_shared_rounds)
 
 
 FORCED_RESTART = """

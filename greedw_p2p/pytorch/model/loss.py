@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Final
 
 from greedw_p2p.description.program_settings import LossKind, Precision
-from greedw_p2p.program_errors import LossError, ProgramError
+from greedw_p2p.program_errors import LossError, ProgramError, UnsupportedError
 from greedw_p2p.programs.batches import WeightedBatches, copy_batch
 from greedw_p2p.programs.named_metrics import named_metrics
 from greedw_p2p.programs.observations import TracedBatch
@@ -53,7 +53,7 @@ class LossFunction:
             found = self._compute(copy_batch(batch))
         values: list[Any] = list(found) if is_list_or_tuple(found) and found else [found]
         if self.value_count and len(values) != self.value_count:
-            raise ProgramError(
+            raise UnsupportedError(
                 f"loss() in {name} returned a weight for some batches only",
                 hint="return (sum, weight) for all of them, or always the mean",
             )

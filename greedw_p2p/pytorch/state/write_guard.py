@@ -42,7 +42,8 @@ class WriteGuard:
             raise UnsupportedError(
                 f"loss() writes to {slot.name}, although it did not on the first batch{other}",
                 hint="write to it in every call of loss(), if only the same values:"
-                f" {slot.name.rpartition('.')[2]}.data.add_(0)",
+                f" {slot.name.rpartition('.')[2]}.data.add_(0). Machines then share a batch only"
+                " with --micro-batch N, which may change the result",
                 cause=Cause.WROTE_TENSOR,
                 subject=slot.name,
             )

@@ -535,14 +535,26 @@ def test_script_keeps_its_best_score_beside_a_full_checkpoint(tmp_path, capsys, 
     assert "warning" not in capsys.readouterr().err
 
 
-def test_loop_whose_counter_cannot_be_restored_is_not_restarted(tmp_path):
-    def script(session, patch, _out):
+def test_loop_whose_counter_cannot_be_restored_is_restarted_after_the_remedy(tmp_path):
+    numbers = []
+
+    def script(session, patch, _out, *, is_corrected=False):
         patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
         model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        steps = greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=9)
-        for _ in zip(range(6), steps, strict=False):
-            pass
+        length = {"steps": 6} if is_corrected else {"epochs": 9}
+        steps = greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), **length)
+        if is_corrected:
+            for step in steps:
+                numbers.append(step.number)  # noqa: PERF401
+        else:
+            for _ in zip(range(6), steps, strict=False):
+                pass
 
-    with pytest.raises(CheckpointError, match=r"zip\(\) would count its steps from the beginning"):
+    with pytest.raises(CheckpointError, match=r"zip\(\) would count its steps from the") as error:
         Job(tmp_path, [4]).run(script)
+    assert "the argument steps, and start a new run" in error.value.hint
+
+    Job(tmp_path, [4]).run(partial(script, is_corrected=True))
+
+    assert numbers == [1, 2, 3, 4, 5, 6]

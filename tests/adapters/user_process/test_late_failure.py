@@ -1,5 +1,7 @@
 """The reason for a restart when the last steps cannot be computed again after the training."""
 
+from contextlib import nullcontext
+
 import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
@@ -36,7 +38,7 @@ model.bias.item()
 """
 
 
-def restart_reasons(script):
+def restart_reasons(script, *, fails=True):
     reasons = []
 
     def begin(run, recipe):
@@ -46,7 +48,8 @@ def restart_reasons(script):
 
     def run():
         forked_jobs.ForkedRun.begin = begin
-        with pytest.raises(ValueError, match="the file is closed"):  # no supervisor ends the script
+        # No supervisor ends the script.
+        with pytest.raises(ValueError, match="the file is closed") if fails else nullcontext():
             forked_jobs.run_script([], has_jobs=True, own_steps=2, script=script)
         return reasons
 
@@ -63,3 +66,10 @@ def test_reason_has_the_scripts_error_and_the_remedy(call, tmp_path):
         "its last steps must be computed again, and now fail with ValueError('the file is closed')"
     )
     assert "avoid a restart, keep the training's data open until the weights are saved" in reason
+
+
+def test_script_needs_no_restart_after_that_remedy(call, tmp_path):
+    script = tmp_path / "closing.py"
+    script.write_text(SCRIPT.replace("        file.close()\n", "") + "file.close()\n")
+
+    assert call(restart_reasons, script, fails=False) == []
