@@ -207,8 +207,8 @@ LOSSES = {
         +     one.register_buffer("table", torch.zeros(0), persistent=False)
               return one
           def loss(model, batch):
-              model.table = torch.ones(len(batch[0]))
-              return cross_entropy(model(batch[0] + model.table[:, None]), batch[1])
+              model.table = torch.arange(len(model.table) + 4.0)
+              return cross_entropy(model(batch[0] + model.table[:4]), batch[1])
     """),
     "late write": case("did not on the first batch", "only with --micro-batch N", LATE + """
               return one

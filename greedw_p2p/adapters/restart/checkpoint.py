@@ -203,7 +203,8 @@ class ChangedAttributes:
 
     def add(self, key: tuple[str, int], attributes: Mapping[str, object]) -> None:
         """Record the initial values of an owner's further attributes."""
-        vars(self).pop("_known_objects", None)
+        with suppress(AttributeError):  # it has not been computed yet
+            del self._known_objects
         self._initial.update({(key, name): _marked(one) for name, one in attributes.items()})
 
     def state(self) -> dict[tuple[tuple[str, int], str], _Stored]:

@@ -4,9 +4,9 @@ A restart skips the steps that have imported them. It can only restore their var
 been recorded between the import and their first change.
 """
 
-import threading
 import weakref
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from types import ModuleType
@@ -28,23 +28,22 @@ def watch_imports(method: Callable[[Sequence[str], bytes], None]) -> None:
     If the import has drawn random numbers, it also gets the generators' states from before it.
     """
     execute = SourceFileLoader.exec_module
-    running: dict[int, list[str]] = {}
+    running = ContextVar[list[str] | None]("running", default=None)  # of each thread
 
     def execute_and_report(loader: SourceFileLoader, module: ModuleType) -> None:
-        thread = threading.get_ident()
         name = module.__name__
         if not is_own_module(name):
             execute(loader, module)
-        elif thread in running:
-            running[thread].append(name)
+        elif names := running.get():
+            names.append(name)
             execute(loader, module)
         else:
             states = generator_states()
-            names = running[thread] = [name]
+            running.set(names := [name])
             try:
                 execute(loader, module)
             finally:
-                del running[thread]
+                running.set(None)
             if report := reference():
                 report(names, b"" if generator_states() == states else states)
 
