@@ -6,7 +6,8 @@ import os
 import time
 from collections.abc import Callable, Container, Sequence
 from itertools import islice
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -15,7 +16,7 @@ from greedw_daemon.runs import run_events
 from greedw_daemon.runs.abandoned_jobs import StopJob, stop_abandoned_jobs
 from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
 from greedw_daemon.runs.disk_waits import evict_for_waits
-from greedw_daemon.runs.run_output import LocalDetails, read_details
+from greedw_daemon.runs.run_output import LocalDetails, modified_ns, read_details
 from greedw_daemon.runs.run_times import read_times
 from greedw_daemon.runs.status import RunStatus, run_statuses
 from greedw_daemon.runs.termination import STOP_S_MAX
@@ -30,6 +31,7 @@ from greedw_p2p.limits import TEXT_CHARS_MAX
 from greedw_p2p.log.history import RunState, RunSummary
 from greedw_p2p.node.core import Node
 from greedw_p2p.node.status import JobStatus
+from greedw_p2p.shipping.file_cache import SETTLED_NS
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate, RunMessage, StopScript
 
 _SCAN_TICKS: Final = 4
@@ -47,6 +49,15 @@ RETRAINING_S_MAX: Final = 300.0
 later ones took less than this time to compute."""
 
 log = get_logger()
+
+
+class _Reading(NamedTuple):
+    """A local run. If it ``is_final``, it holds while its directory and output have these times."""
+
+    run: RunSummary
+    details: LocalDetails
+    changes_ns: tuple[int, ...]
+    is_final: bool
 
 
 class RunRegistry:
@@ -74,6 +85,7 @@ class RunRegistry:
         self._tasks = TaskSet()
         self._ticks = 0
         self._details: dict[JobId, LocalDetails] = {}
+        self._readings: dict[str, _Reading] = {}
 
     def tick(self) -> None:
         """Look for changes of the local runs, and ask the peers in turn for missed history."""
@@ -205,46 +217,64 @@ class RunRegistry:
 
     def _read_runs(self) -> tuple[dict[JobId, RunSummary], bool]:
         """Return the local runs, and whether all were readable. A read error must close no run."""
-        runs: dict[JobId, RunSummary] = {}
-        details: dict[JobId, LocalDetails] = {}
         try:
-            unread = set(os.listdir(self._state_dir / DIRECTORY))
+            names = os.listdir(self._state_dir / DIRECTORY)
         except OSError as error:
-            return runs, isinstance(error, FileNotFoundError)
-        for directory, earlier in RunDirectory.all(self._state_dir):
+            return {}, isinstance(error, FileNotFoundError)
+        readings: dict[str, _Reading | None] = {}
+        for name in names:
             with contextlib.suppress(OSError, MalformedMessageError):  # it is being deleted
-                state, record = directory.state(), directory.read()
-                is_running = state is RunState.RUNNING
-                disk_wait = evict_for_waits(directory.path, self._store) if is_running else ""
-                # A new run would seem to have died until its command has taken the lock. Only a
-                # record that is older than ``state`` shows that it had not been launched by then.
-                is_new = state is RunState.INTERRUPTED and not (earlier.interpreter or earlier.job)
-                if record.id and not is_new:
-                    details[record.id] = read_details(directory, record, state)
-                    runs[record.id] = RunSummary(
-                        record.id,
-                        self._me.node,
-                        self._me.name,
-                        record.public_line[:TEXT_CHARS_MAX],
-                        record.started_s or int(directory.path.stat().st_mtime),
-                        state,
-                        JobId(record.job) or None,
-                        disk_wait or record.waits_for,
-                        record.lost_after,
-                        directory.is_closed(),
-                        # The time keeps versions rising if a crash has lost the newest ones.
-                        time.time_ns() // 1_000_000,
-                        times=read_times(directory.path),
-                        ranks=record.rank_status,
-                        own_steps=record.own_steps,
-                        own_job=record.own_job,
-                        exit_code=record.exit_code,
-                        submitter="" if record.hosting is None else record.hosting.submitter,
-                        is_check=bool(record.is_check),
-                    )
-                unread.discard(directory.path.name)
-        self._details = details
-        return runs, not unread
+                readings[name] = self._read_changed(name)
+        self._readings = {name: one for name, one in readings.items() if one is not None}
+        newest_first = sorted(self._readings.values(), key=lambda one: -one.changes_ns[0])
+        self._details = {one.run.id: one.details for one in newest_first}
+        # The time keeps versions rising if a crash has lost the newest ones.
+        version = time.time_ns() // 1_000_000
+        runs = {one.run.id: replace(one.run, version=version) for one in newest_first}
+        return runs, len(readings) == len(names)
+
+    def _read_changed(self, name: str) -> _Reading | None:
+        """Read a run, unless it is closed and unchanged, as most are. A new run gives None."""
+        path = os.path.join(self._state_dir, DIRECTORY, name)
+        now_ns = time.time_ns()
+        outputs = (modified_ns(os.path.join(path, one)) for one in ("stdout", "stderr"))
+        changes_ns = os.stat(path).st_mtime_ns, *outputs
+        known = self._readings.get(name)
+        if known is not None and known.is_final and known.changes_ns == changes_ns:
+            return known
+        directory = RunDirectory(Path(path).absolute())
+        earlier = directory.read()
+        state, record = directory.state(), directory.read()
+        is_running = state is RunState.RUNNING
+        disk_wait = evict_for_waits(directory.path, self._store) if is_running else ""
+        # A new run would seem to have died until its command has taken the lock. Only a record that
+        # is older than ``state`` shows that it had not been launched by then.
+        is_new = state is RunState.INTERRUPTED and not (earlier.interpreter or earlier.job)
+        if is_new or not record.id:
+            return None
+        run = RunSummary(
+            record.id,
+            self._me.node,
+            self._me.name,
+            record.public_line[:TEXT_CHARS_MAX],
+            record.started_s or changes_ns[0] // 10**9,
+            state,
+            JobId(record.job) or None,
+            disk_wait or record.waits_for,
+            record.lost_after,
+            directory.is_closed(),
+            0,
+            times=read_times(directory.path),
+            ranks=record.rank_status,
+            own_steps=record.own_steps,
+            own_job=record.own_job,
+            exit_code=record.exit_code,
+            submitter="" if record.hosting is None else record.hosting.submitter,
+            is_check=bool(record.is_check),
+        )
+        # A further change within the same tick would not alter the times.
+        is_final = run.is_closed and not is_running and max(changes_ns) < now_ns - SETTLED_NS
+        return _Reading(run, read_details(directory, record, state), changes_ns, is_final)
 
     async def _stop_for_peer(self, run: JobId) -> None:
         try:

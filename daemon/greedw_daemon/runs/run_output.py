@@ -41,7 +41,7 @@ def read_details(directory: RunDirectory, record: RunRecord, state: RunState) ->
     reason = ""
     with suppress(OSError):
         reason = (directory.path / _REASON_FILE).read_text(errors="replace")
-    changed_ns = max(map(_modified_ns, (directory.path / "record", *directory.outputs)))
+    changed_ns = max(map(modified_ns, (directory.path / "record", *directory.outputs)))
     return LocalDetails(line, reason, changed_ns // 10**9)
 
 
@@ -64,7 +64,7 @@ def last_line(outputs: tuple[Path, Path], state: RunState) -> str:
     elif state is RunState.FAILED:
         paths = list(reversed(outputs))
     else:
-        paths = sorted(outputs, key=_modified_ns, reverse=True)
+        paths = sorted(outputs, key=modified_ns, reverse=True)
     for path in paths:
         with suppress(OSError):
             status = path.stat()
@@ -73,9 +73,10 @@ def last_line(outputs: tuple[Path, Path], state: RunState) -> str:
     return ""
 
 
-def _modified_ns(path: Path) -> int:
+def modified_ns(path: Path | str) -> int:
+    """Return the time of a file's last change; 0 if it is unknown."""
     try:
-        return path.stat().st_mtime_ns
+        return os.stat(path).st_mtime_ns
     except OSError:
         return 0
 
