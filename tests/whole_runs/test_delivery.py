@@ -12,7 +12,7 @@ import pytest
 
 from greedw_daemon.whole_runs import delivery, staging
 from greedw_daemon.whole_runs.fetched_results import find_project
-from greedw_daemon.whole_runs.path_lists import PathList, PathState
+from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack
 from tests.support.deliveries import DIRECTORY, Crash, Run, contents, write
@@ -316,7 +316,13 @@ def test_link_to_a_file_that_was_not_sent_does_not_arrive(project, target):
     assert not list(project.rglob("last"))
 
 
-@pytest.mark.parametrize("path", [b"relative", b"/a/../b", b"/a//b", b"/", b"", b"/a\0"])
+@pytest.mark.parametrize(
+    "path", [b"relative", b"/a/../b", b"/a//b", b"/", b"", b"/a\0", b"/a/", b"/a/.", b"/a/.."]
+)
 def test_list_with_an_invalid_path_is_refused(path):
-    with pytest.raises(MalformedMessageError):
-        PathList.decode(pack(PathList((PathState(path),))))
+    valid = [PathState(one) for one in (b"/...", b"/.a/..b", b"/z.")]
+    assert PathList.decode(pack(PathList.of(valid))).states == tuple(valid)
+    link = PathState(b"/link", PathKind.LINK, target=path or b"/")
+    for states in ([PathState(path)], [PathState(path), *valid], [link, *valid]):
+        with pytest.raises(MalformedMessageError):
+            PathList.decode(pack(PathList.of(states)))

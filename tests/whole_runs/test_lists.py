@@ -35,7 +35,10 @@ class Copy:
         self._search = PathSearch(self.root.encode(), [home])
 
     def receive(self, path):
-        return self._paths.translate_input(bytes(path), self._search, self._scratch)
+        is_skipped = self._paths.is_without_paths(bytes(path), path.read_bytes(), self._search)
+        translated = self._paths.translate_input(bytes(path), self._search, self._scratch)
+        assert not is_skipped or translated == (False, b"")
+        return translated
 
     def send(self, path):
         self._paths.translate_result(bytes(path), self._scratch)

@@ -78,7 +78,10 @@ def write_list(directory, path):
 
 def found_in(directory, project=PROJECT):
     (file,) = directory.iterdir()
-    return PathSearch(ROOT.encode(), [project.encode()]).find(bytes(file)).decode()
+    search = PathSearch(ROOT.encode(), [project.encode()])
+    found = search.find(bytes(file))
+    assert not found or search.may_find(bytes(file), file.read_bytes())
+    return found.decode()
 
 
 @pytest.mark.parametrize(

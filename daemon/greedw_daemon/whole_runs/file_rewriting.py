@@ -58,12 +58,11 @@ def rewrite(
     with open(path, "rb", buffering=0) as file:
         head = file.read(_HEAD_BYTES)
         is_database = head.startswith(DATABASE_HEADER)
-        encoding = "utf-8" if is_database else _encoding_of(path, head)
+        encoding = _encoding_of(path, head)
         if not encoding or (is_database and _has_journal(path)):
             return Rewrite.IMPOSSIBLE
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            encoded = (mark.encode(encoding, _error_handler(encoding)) for mark in marks)
-            if all(content.find(mark) < 0 for mark in encoded):
+            if not _has_any(content, marks, encoding):
                 return Rewrite.UNCHANGED
     draft = scratch / "translated"
     try:
@@ -78,6 +77,12 @@ def rewrite(
     return outcome
 
 
+def may_rewrite(path: bytes, content: bytes, marks: Collection[str]) -> bool:
+    """Return whether ``rewrite`` may change a file with this content."""
+    encoding = _encoding_of(path, content[:_HEAD_BYTES])
+    return bool(encoding) and _has_any(content, marks, encoding)
+
+
 def database_cells(path: bytes) -> Iterator[str | bytes]:
     """Yield the texts and blobs of a database that have a slash; raises sqlite3.Error."""
     with closing(sqlite3.connect(f"file:{quote(path)}?immutable=1", uri=True)) as database:
@@ -87,16 +92,23 @@ def database_cells(path: bytes) -> Iterator[str | bytes]:
 
 
 def _encoding_of(path: bytes, head: bytes) -> str:
-    """Return the encoding of a text file; empty for any other file."""
+    """Return the encoding of a text file or a database; empty for any other file."""
+    if head.startswith(DATABASE_HEADER):
+        return "utf-8"
     if wide := _WIDE_ENCODINGS.get(head[:2]):
         return wide
     if path.lower().endswith(_TEXT_SUFFIXES):
         return "" if b"\0" in head else "utf-8"
     try:
-        codecs.getincrementaldecoder("utf-8")().decode(head)
+        codecs.utf_8_decode(head)  # it accepts an incomplete last character
     except UnicodeError:
         return ""
     return "" if _CONTROL.search(head) else "utf-8"
+
+
+def _has_any(content: bytes | mmap.mmap, marks: Collection[str], encoding: str) -> bool:
+    errors = _error_handler(encoding)
+    return any(content.find(mark.encode(encoding, errors)) >= 0 for mark in marks)
 
 
 def _error_handler(encoding: str) -> str:

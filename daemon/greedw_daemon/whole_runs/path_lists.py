@@ -2,9 +2,8 @@
 
 import json
 import os
-import re
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from typing import Annotated, Final, Self
 
@@ -29,7 +28,7 @@ LISTINGS_FILE: Final = ".greedw-listings"
 RECOVERED: Final = b"/.greedw-recovered"
 """The directory among a run's results for the files that a run on another device has written."""
 
-_WRONG_PART: Final = re.compile(rb"\0|/\.{0,2}(?:/|\Z)")
+_WRONG_PARTS: Final = b"\0", b"//", b"/./", b"/../"
 
 
 class PathKind(IntEnum):
@@ -84,7 +83,7 @@ class PathState(Record, frozen=True, gc=False):
         """Compare two states without their paths, times and permissions."""
         return (self.kind, self.content, self.target) == (other.kind, other.content, other.target)
 
-    def apply_attributes(self, path: str | bytes) -> None:
+    def apply_attributes(self, path: str | bytes | int) -> None:
         """Give a file or a directory this state's permissions and time; raises OSError."""
         os.utime(path, ns=(self.modified_ns, self.modified_ns))
         os.chmod(path, self._usable_mode)
@@ -149,13 +148,14 @@ class PathList(Record, frozen=True):
         """Decode a list from another machine; raises MalformedMessageError."""
         listed = unpack(packed, cls)
         previous = b""
+        are_plain = _has_plain_paths(listed.states)
         for state in listed.states:
-            has_paths = _is_plain(state.path) and (not state.target or _is_plain(state.target))
+            has_paths = are_plain or _has_plain_paths([state])
             is_complete = (state.kind is PathKind.FILE) == (state.content is not None)
             if not (has_paths and is_complete and state.path > previous):
                 raise MalformedMessageError(f"the file {state.name[:200]!r} is listed wrongly")
             previous = state.path
-        if not all(_is_plain(state.path) for state in listed.history.starts):
+        if not _are_plain([state.path for state in listed.history.starts]):
             raise MalformedMessageError("the earlier state of a file is listed wrongly")
         return listed
 
@@ -280,5 +280,14 @@ class WholeCommand(Record, frozen=True):
         return tuple(one + b"/" for one in places)
 
 
-def _is_plain(path: bytes) -> bool:
-    return path.startswith(b"/") and not _WRONG_PART.search(path)
+def _has_plain_paths(states: Sequence[PathState]) -> bool:
+    targets = [state.target for state in states if state.target]
+    return _are_plain([state.path for state in states] + targets)
+
+
+def _are_plain(paths: Sequence[bytes]) -> bool:
+    """Test absolute paths in one search, in which the slash of each ends the previous one."""
+    if {path[:1] for path in paths} - {b"/"}:
+        return False
+    joined = b"".join(paths) + b"/"
+    return not any(part in joined for part in _WRONG_PARTS)

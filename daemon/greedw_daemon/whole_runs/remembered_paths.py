@@ -40,6 +40,7 @@ _UNSEARCHED: Final = (
 )  # fmt: skip
 """A path in these files only describes how they were made."""
 
+_COMPRESSED: Final = b".bz2", b".gz", b".npz", b".xlsx", b".xz", b".zip"
 _PROGRAM_HEADER: Final = b"\x7fELF"
 _NOTED_FILES_MAX: Final = 4
 _NAMED_FILES_MAX: Final = 20
@@ -91,6 +92,11 @@ class PathSearch:
                     (one for one in map(self._find_in_cell, database_cells(path)) if one), b""
                 )
         return found
+
+    def may_find(self, path: bytes, content: bytes) -> bool:
+        """Return whether ``find`` may have a result for a file with this content."""
+        content = _decoded(path, content)
+        return bool(self._find_in(content) or self._find_in_path_objects(content))
 
     def _find_in_cell(self, cell: str | bytes) -> bytes:
         return self._find_in(os.fsencode(cell), is_text=isinstance(cell, str))
@@ -234,8 +240,15 @@ def _read_ends(path: bytes) -> bytes:
         if nbytes > _END_BYTES:
             file.seek(max(nbytes - _END_BYTES, _END_BYTES))
             content += file.read(_END_BYTES)
-    with suppress(OSError, EOFError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile):
-        content += _unpacked_start(os.fsdecode(path))
+    return _decoded(path, content)
+
+
+def _decoded(path: bytes, content: bytes) -> bytes:
+    """Return some bytes of a file, with the texts that its format encodes."""
+    if path.endswith(_COMPRESSED):
+        errors = OSError, EOFError, RuntimeError, zlib.error, lzma.LZMAError, zipfile.BadZipFile
+        with suppress(*errors):
+            content += _unpacked_start(os.fsdecode(path))
     if b"'descr': '<U" in content:  # numpy stores text as UTF-32
         content += content.replace(b"\0\0\0", b"")
     return content.replace(b"\\/", b"/") if b".json" in path else content
@@ -247,8 +260,6 @@ def _unpacked_start(path: str) -> bytes:
         with opener(path) as file:
             start: bytes = file.read(_UNPACKED_BYTES)
         return b"\0" + start
-    if suffix not in {".npz", ".xlsx", ".zip"}:
-        return b""
     parts = [b""]
     with zipfile.ZipFile(path) as archive:
         for member in archive.infolist()[:_MEMBERS_MAX]:

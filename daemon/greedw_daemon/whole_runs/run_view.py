@@ -210,7 +210,8 @@ def _extra_paths(command: WholeCommand, project: PathList) -> list[str]:
     """Return the sent paths that may have needed ``--with``."""
     top = os.fsdecode(command.project)
     places = set(map(os.fsdecode, command.places.values()))
-    inner = (one.name[len(top) :] for one in project.states if one.path.startswith(command.project))
+    dotted = (one for one in project.states if b"/." in one.path)
+    inner = (one.name[len(top) :] for one in dotted if one.path.startswith(command.project))
     hidden = {
         top + found[0] for name in inner if name[:1] == "/" and (found := _HIDDEN.match(name))
     }

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from greedw_daemon.whole_runs.file_rewriting import Rewrite, rewrite
+from greedw_daemon.whole_runs.file_rewriting import Rewrite, may_rewrite, rewrite
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.remembered_paths import PathSearch, is_searched
 from greedw_p2p.shipping.file_layout import decoded, is_below, is_translated, path_pattern
@@ -86,6 +86,13 @@ class PathTranslator:
             listed = rewrite(path, self._list_to_copy, self._listed, scratch, is_durable=is_result)
         remembered = search.find(path, is_translated=listed is not Rewrite.IMPOSSIBLE)
         return TranslatedInput(Rewrite.CHANGED in {code, listed}, remembered)
+
+    def is_without_paths(self, path: bytes, content: bytes, search: PathSearch) -> bool:
+        """Return whether ``translate_input`` has nothing to do for a file with this content."""
+        if not is_searched(path):
+            return True
+        # Each of the places is among the listed spellings.
+        return not (may_rewrite(path, content, self._listed) or search.may_find(path, content))
 
     def translate_result(self, path: bytes, scratch: Path) -> None:
         """Give a file the user's paths, as far as its format allows; raises OSError."""

@@ -13,7 +13,7 @@ All functions and methods block, and raise OSError and StateDirError.
 import errno
 import os
 import stat
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -86,6 +86,9 @@ class Workspace:
         self._spare = SpareFiles(files.state_dir, self._copy.path.name)
         self._reused: dict[bytes, CopiedFile] = {}
         self._directories = set[bytes]()
+        self._without_paths = set[bytes]()
+        """The new files that need not be read again, to be translated and searched."""
+
         self._done_bytes = self._total_bytes = 0
 
     def fill(self) -> RememberedPaths:
@@ -110,10 +113,10 @@ class Workspace:
         written = [one for one in new if one.kind is not PathKind.DIRECTORY]
         examined = [*written, *self._reused_to_examine(wanted, stale, before, index)]
         write_file(files.unfinished, pack(UnfinishedFiles(tuple(one.path for one in examined))))
-        self._create(new, inherited)
+        search = PathSearch(self._root, index.searched_for)
+        self._create(new, inherited, search)
         for name in stale:
             wanted[name].apply_attributes(self._root + name)
-        search = PathSearch(self._root, index.searched_for)
         index.files.update(self._reused | self._examine(examined, search))
         remembered = self._remembered(index)
         for state in (one for one in new if one.kind is PathKind.DIRECTORY):
@@ -214,7 +217,10 @@ class Workspace:
     # -- the new files ----------------------------------------------------------------------------
 
     def _create(
-        self, states: Collection[PathState], inherited: Mapping[FileContent, SpareFile]
+        self,
+        states: Collection[PathState],
+        inherited: Mapping[FileContent, SpareFile],
+        search: PathSearch,
     ) -> None:
         contents = {state.content for state in states if state.content}
         self._total_bytes = sum(state.content.nbytes for state in states if state.content)
@@ -233,14 +239,17 @@ class Workspace:
             if state.kind is PathKind.LINK:
                 os.symlink(self._link_text(state), path)
             elif state.content is not None:
-                self._provide(state, sources.get(state.content), locations[state.content])
-                state.apply_attributes(path)
+                self._provide(state, sources.get(state.content), locations[state.content], search)
                 sources[state.content] = SpareFile(path, is_kept=True)
         if self._total_bytes >= SPARE_BYTES_MIN or not is_stored:
             self._spare.remove_exhausted()
 
     def _provide(
-        self, state: PathState, source: SpareFile | None, location: PackLocation | None
+        self,
+        state: PathState,
+        source: SpareFile | None,
+        location: PackLocation | None,
+        search: PathSearch,
     ) -> None:
         content, path = state.content, self._root + state.path
         assert content is not None, "it is a regular file"
@@ -248,16 +257,39 @@ class Workspace:
             with suppress(FileNotFoundError):  # it may have been evicted
                 os.rename(source.path, path)
                 self._count(content.nbytes)
+                state.apply_attributes(path)
                 return
-        if source is not None and _copy(
-            content, (source.path, 0, content.nbytes), path, self._count
-        ):
+        if source is not None and self._copy_file(state, (source.path, 0, content.nbytes), search):
             return
-        if _copy(content, extent_of(content, location), path, self._count):
+        if self._copy_file(state, extent_of(content, location), search):
             return
         if location is not None:  # the next attempt fetches that pack again
             (self._files.state_dir / location.pack / COMPLETE).unlink(missing_ok=True)
         raise OSError(errno.EIO, "the stored copy is damaged", state.name)
+
+    def _copy_file(self, state: PathState, source: Extent, search: PathSearch) -> bool:
+        """Write a file with its attributes, and return whether it is intact."""
+        content, path = state.content, self._root + state.path
+        assert content is not None, "it is a regular file"
+        stream = DataStream([source])
+        found = new_hash()
+        part = b""
+        with open(path, "wb") as file:
+            for start in range(0, content.nbytes, _READ_BYTES):
+                try:
+                    part = stream.read(start, _READ_BYTES)
+                except OSError:
+                    return False
+                found.update(part)
+                file.write(part)
+                self._count(len(part))
+            if found.digest()[:DIGEST_BYTES] != content.digest:
+                return False
+            file.flush()
+            state.apply_attributes(file.fileno())
+        if len(part) == content.nbytes and self.paths.is_without_paths(path, part, search):
+            self._without_paths.add(state.path)
+        return True
 
     def _count(self, nbytes: int) -> None:
         self._done_bytes += nbytes
@@ -323,7 +355,7 @@ class Workspace:
                 self._check_stop()
             self._files.activity.count(f"{_ACTIVITY}: checking paths", len(found), len(states))
             content, path, remembered = state.content, self._root + state.path, b""
-            if content is not None:
+            if content is not None and state.path not in self._without_paths:
                 is_changed, remembered = self.paths.translate_input(path, search, self._files.path)
                 content = None if is_changed else content
             found[state.path] = CopiedFile(version_of(os.lstat(path)), content, remembered)
@@ -368,21 +400,3 @@ def move_tree(source: bytes, target: bytes) -> None:
 
 def _is_directory(path: bytes) -> bool:
     return os.path.isdir(path) and not os.path.islink(path)
-
-
-def _copy(
-    content: FileContent, source: Extent, path: bytes, on_write: Callable[[int], None]
-) -> bool:
-    """Write a file, and return whether it is intact."""
-    stream = DataStream([source])
-    found = new_hash()
-    with open(path, "wb") as file:
-        for start in range(0, content.nbytes, _READ_BYTES):
-            try:
-                part = stream.read(start, _READ_BYTES)
-            except OSError:
-                return False
-            found.update(part)
-            file.write(part)
-            on_write(len(part))
-    return found.digest()[:DIGEST_BYTES] == content.digest
