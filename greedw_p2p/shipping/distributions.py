@@ -51,6 +51,7 @@ class Inventory:
         self.distributions: Final[dict[str, metadata.Distribution]] = {}
         self.versions: Final[dict[str, Version]] = {}
         self._headers: Final[dict[str, str]] = {}
+        self._requirements: Final[dict[tuple[str, str], list[Requirement]]] = {}
         for distribution in metadata.distributions(path=list(path)):
             with suppress(ValueError, KeyError, OSError):  # damaged, or a system's own format
                 header = _header_of(distribution)
@@ -102,6 +103,11 @@ class Inventory:
 
     def requirements_of(self, name: str, extra: str = "") -> list[Requirement]:
         """Return what a distribution requires on this platform, or what an extra adds to that."""
+        if (name, extra) not in self._requirements:
+            self._requirements[name, extra] = self._parse_requirements(name, extra)
+        return list(self._requirements[name, extra])
+
+    def _parse_requirements(self, name: str, extra: str) -> list[Requirement]:
         found: list[Requirement] = []
         for text in self._requirement_texts(name):
             with suppress(
