@@ -24,6 +24,7 @@ def greedw(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Callable[..., Answer]:
     """Return a function that runs the command in this process, like the console script."""
+    monkeypatch.setattr("greedw_cli.app.defer_imports", lambda: None)  # it lasts until the exit
 
     def run(*arguments: object) -> Answer:
         monkeypatch.setattr(sys, "argv", ["greedw", *map(str, arguments)])

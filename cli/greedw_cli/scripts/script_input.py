@@ -24,6 +24,11 @@ def use_attached_input(directory: Path) -> None:
     sys.stdin = io.TextIOWrapper(io.BufferedReader(_AttachedInput(directory)), encoding="locale")
 
 
+def awaits_input(directory: Path) -> bool:
+    """Return whether the script is reading its input."""
+    return os.path.exists(directory / _PIPE)
+
+
 def forward_input(directory: Path) -> None:
     """Pass this command's input or its end to the script, if both sides are ready."""
     path = directory / _PIPE

@@ -29,7 +29,6 @@ _LAST_BYTES_MAX: Final = 128 * KIB
 """More than a pseudo-terminal holds. A background process may never stop writing."""
 
 _SMALL_OUTPUT_BYTES: Final = MIB
-_POLL_S: Final = 0.05
 _RETRY_S: Final = 1.0
 _EVICTION_S: Final = 5.0
 """Time for the daemon to make room."""
@@ -89,6 +88,9 @@ class OutputRecorder:
         self._shortage, self._filters, self._notices = shortage, filters, notices
         self._source, self.pipe = ends or os.pipe()
         self._is_finishing = False
+        self._wakeup: tuple[int, ...] = ()
+        """The ends of a pipe with which ``finish`` ends the thread's wait."""
+
         self._tail = b""
         self._omitted_bytes = 0
         self._problem = ""
@@ -98,12 +100,18 @@ class OutputRecorder:
     def start(self) -> None:
         """Start copying, after the command has inherited ``pipe``."""
         os.close(self.pipe)
+        self._wakeup = os.pipe()
         self._thread.start()
 
     def finish(self) -> None:
         """Record the rest of the output, without waiting for the command's background processes."""
         self._is_finishing = True
+        for end in self._wakeup[1:]:
+            os.write(end, b"\0")
         self._thread.join()
+        ends, self._wakeup = self._wakeup, ()
+        for end in ends:
+            os.close(end)
 
     def detach(self) -> None:
         """After ``finish``, fork a reader for background processes, which would get SIGPIPE."""
@@ -126,7 +134,7 @@ class OutputRecorder:
             emergency_space.write_output(self._run, self._notices, marked(text))
 
     def _copy(self) -> None:
-        while not self._is_finishing and (data := self._read(_POLL_S)) is not None:
+        while not self._is_finishing and (data := self._read(_RETRY_S)) is not None:
             self._record(self._filtered(data))
             self._retry()
         last_bytes = 0
@@ -141,7 +149,8 @@ class OutputRecorder:
 
     def _read(self, timeout_s: float) -> bytes | None:
         """Return the next bytes, if there are any yet; None at the stream's end."""
-        if not select.select([self._source], [], [], timeout_s)[0]:
+        sources = self._source, *self._wakeup[:1]
+        if self._source not in select.select(sources, [], [], timeout_s)[0]:
             return b""
         try:
             return os.read(self._source, _READ_BYTES) or None

@@ -9,6 +9,7 @@ import logging
 import os
 import sys
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 from typing import Final, TextIO, cast
 
@@ -24,10 +25,6 @@ _KEY_ORDER: Final = ("timestamp", "level", "node", "event")
 
 _PRIORITIES: Final = {"critical": 2, "error": 3, "warning": 4, "info": 6, "debug": 7}
 """syslog(3) priorities, as used by sd-daemon(3)."""
-
-_DEBUG_LOGGER_CLASSES: Final = tuple(
-    map(structlog.make_filtering_bound_logger, (logging.NOTSET, logging.DEBUG))
-)
 
 
 def configure(*, node: str, log_format: str, level: str, stream: TextIO | None = None) -> None:
@@ -63,13 +60,12 @@ def configure(*, node: str, log_format: str, level: str, stream: TextIO | None =
 
 def get_logger() -> FilteringBoundLogger:
     """Return a logger that follows the latest configuration."""
-    logger: FilteringBoundLogger = structlog.get_logger()
-    return logger
+    return cast("FilteringBoundLogger", _LazyLogger())
 
 
 def is_debug_enabled() -> bool:
     """Return whether debug logging is on. Checking first saves 25 us per filtered line."""
-    return structlog.get_config()["wrapper_class"] in _DEBUG_LOGGER_CLASSES
+    return structlog.get_config()["wrapper_class"] in _debug_logger_classes()
 
 
 def is_journal(stream: TextIO, environment: Mapping[str, str] = os.environ) -> bool:
@@ -85,6 +81,12 @@ def is_journal(stream: TextIO, environment: Mapping[str, str] = os.environ) -> b
 def for_journal(text: str, level: str) -> str:
     """Prefix each line with its priority, so that ``journalctl -p`` can filter by it."""
     return "\n".join(f"<{_PRIORITIES[level]}>{line}" for line in text.split("\n"))
+
+
+@cache
+def _debug_logger_classes() -> tuple[type[FilteringBoundLogger], ...]:
+    """A constant would make each command import structlog, only to read ``LEVELS``."""
+    return tuple(map(structlog.make_filtering_bound_logger, (logging.NOTSET, logging.DEBUG)))
 
 
 def _for_journal(render: Processor) -> Processor:
@@ -119,6 +121,13 @@ def _escape_values(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
         if (escaped := escape_controls(text)) != text:
             event[key] = escaped
     return event
+
+
+class _LazyLogger:
+    """Uses structlog only for a line, since commands import many modules that have a logger."""
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(structlog.get_logger(), name)
 
 
 class _BestEffortStream:

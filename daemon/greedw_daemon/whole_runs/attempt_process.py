@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from greedw_daemon.checkpoints.files import make_parents
 from greedw_daemon.system.gpus import isolate_gpu, slot_variables
+from greedw_daemon.system.system_calls import pidfd_open
 from greedw_daemon.whole_runs.context import WholeRunContext
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.end_space import EndSpace
@@ -89,6 +90,8 @@ class AttemptProcess:
         for recoveries in range(_RECOVERIES_MAX + 1):
             if recoveries:
                 self._spawn([sys.executable], (), {})
+            if self._child is not None and self._child.returncode is None:
+                await _exit_of(self._child.pid)
             while self._is_alive():  # noqa: ASYNC110 - the process may not be a child
                 await asyncio.sleep(_POLL_S)
             if (outcome := self.files.read_outcome()) is not None:
@@ -126,3 +129,18 @@ class AttemptProcess:
                 )
         finally:
             os.close(lock)
+
+
+async def _exit_of(child: int) -> None:
+    """Wait for the exit of a child; return at once if the kernel cannot report it."""
+    try:
+        descriptor = pidfd_open(child)
+    except OSError:
+        return
+    loop, exited = asyncio.get_running_loop(), asyncio.Event()
+    try:
+        loop.add_reader(descriptor, exited.set)
+        await exited.wait()
+    finally:
+        loop.remove_reader(descriptor)
+        os.close(descriptor)

@@ -6,7 +6,7 @@ import subprocess
 import termios
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
@@ -14,6 +14,7 @@ import psutil
 
 from greedw_daemon.runs.output_recorder import OutputRecorder, Shortage
 from greedw_daemon.runs.termination import Termination, command_processes
+from greedw_daemon.system.change_waiter import ChangeWaiter
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.system.standard_input import substitute_input
 from greedw_daemon.system.terminal_text import single_line
@@ -100,16 +101,19 @@ class HostedCommand:
             recorder.start()
         self._delegate = process.pid if self._is_shared else None
         check_s = time.monotonic() + _CHECK_S
-        while process.poll() is None and not self._is_overdue():
-            self._pass_requests()
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(_POLL_S)
-            self.add_line(poll_line())
-            if time.monotonic() < check_s:
-                continue
-            check_s = time.monotonic() + _CHECK_S
-            if must_end():
-                self.terminate()
+        with closing(ChangeWaiter(entries_of=[self._files.path])) as changes:
+            while process.poll() is None and not self._is_overdue():
+                self._pass_requests()
+                if self.is_terminated:
+                    changes.wait(process.pid, _POLL_S)
+                else:
+                    changes.wait(process.pid)
+                self.add_line(poll_line())
+                if time.monotonic() < check_s:
+                    continue
+                check_s = time.monotonic() + _CHECK_S
+                if must_end():
+                    self.terminate()
         self._delegate = None
         return -signal.SIGKILL if process.poll() is None else process.returncode
 

@@ -18,6 +18,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from greedw_daemon.system.lazy_imports import defer_imports
+
+if __name__ == "__main__":
+    defer_imports()
+
 from greedw_daemon.cluster.state_files import is_disk_full, write_file
 from greedw_daemon.system.file_systems import sync_paths
 from greedw_daemon.system.terminal_text import single_line

@@ -20,6 +20,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from greedw_daemon.system.lazy_imports import defer_imports
+
+if __name__ == "__main__":
+    defer_imports()
+
 from greedw_daemon.cluster.state_files import is_disk_full, sync_directory, write_file
 from greedw_daemon.runs.termination import KILL_WAIT_S
 from greedw_daemon.system.suspend import SuspendLock

@@ -11,6 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from greedw_daemon.system.lazy_imports import defer_imports
+
+if __name__ == "__main__":
+    defer_imports()
+
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.whole_runs.directories import SentFiles, read_command
 from greedw_daemon.whole_runs.staging import StagingArea, locked_project

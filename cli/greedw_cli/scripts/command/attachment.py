@@ -14,12 +14,13 @@ from greedw_cli.jobs.stop import stop_script
 from greedw_cli.scripts.command.background import POLL_S, ScriptOutput, start_script
 from greedw_cli.scripts.command.follower import Follower
 from greedw_cli.scripts.interrupt_request import InterruptRequest
-from greedw_cli.scripts.script_input import forward_input
+from greedw_cli.scripts.script_input import awaits_input, forward_input
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.checkpoints.own_weights import OwnWeightFiles
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_daemon.system.change_waiter import ChangeWaiter
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.log.history import UNCOUNTED_STEPS
 
@@ -98,12 +99,18 @@ class Attachment(Follower):
         return self._process.poll() is not None
 
     def _follow_to_end(self) -> int:
-        while not self._has_ended():
-            if output := self._open_output():
-                output.copy_to(self._targets)
-            forward_input(self._directory.path)
-            self._report_unanswered()
-            time.sleep(POLL_S)
+        run = self._directory.path
+        with contextlib.closing(ChangeWaiter(writes_in=[run])) as changes:
+            while not self._has_ended():
+                if output := self._open_output():
+                    output.copy_to(self._targets)
+                forward_input(run)
+                self._report_unanswered()
+                # No event reports the user's input, or the release of another process's lock.
+                if self._process is None or awaits_input(run):
+                    changes.wait(timeout_s=POLL_S)
+                else:
+                    changes.wait(self._process.pid)
         if output := self._open_output():
             output.copy_rest_to(self._targets)
         self._release_terminal()

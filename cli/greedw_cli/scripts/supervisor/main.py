@@ -14,6 +14,11 @@ from typing import Final
 
 import psutil
 
+from greedw_daemon.system.lazy_imports import defer_imports
+
+if __name__ == "__main__":
+    defer_imports()
+
 from greedw_cli.console import print_stderr, report_error
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.scripts.device_wait import wait_for_whole_run
@@ -46,6 +51,7 @@ from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.tracer_pipe import end_tracing
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.cgroup_limits import processors
+from greedw_daemon.system.change_waiter import ChangeWaiter
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.system.standard_input import is_input_withheld
@@ -58,8 +64,10 @@ from greedw_p2p.shipping.bundle import unpack as unpack_bundle
 from greedw_p2p.shipping.hosted_scripts import script_machine
 from greedw_p2p.shipping.start_variables import START_VARIABLES
 
-_POLL_S: Final = 0.05
 _SCAN_INTERVAL_S: Final = 1.0
+_SCAN_PAUSE_FACTOR: Final = 500
+"""The pause after a search of the processes, as a multiple of its CPU time."""
+
 _EXPECT_TIMEOUT_S: Final = 2.0
 _LAUNCH_S_MAX: Final = 60.0
 
@@ -98,6 +106,7 @@ class _Supervisor:
             has_saved_step = record.resume_step > 0
             self._tracer = RestartTracer(hooked, self._command.words, has_saved_step=has_saved_step)
         enter_tracing = None if self._tracer is None else self._tracer.enter
+        self._changes = ChangeWaiter(entries_of=[directory.path], writes_in=[hooked])
         self._child = CommandProcess(directory, environment, enter_tracing)
         self._start = max(_launch_s(record) - waited_s, 0.0), time.monotonic()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
@@ -109,9 +118,10 @@ class _Supervisor:
         if self._execution.is_claimed() and not self._record.resume_step:
             end_tracing(self._execution.path)  # an undistributed training does not end it
         while (status := self._child.process.poll()) is None:
-            self._poll_interrupt()
-        while self._execution.training_process() is not None:
-            self._poll_interrupt()
+            self._pass_requests(self._child.process.pid)
+        while (training := self._execution.training_process()) is not None:
+            self._pass_requests(training)
+        self._changes.close()
         self._child.finish_output()
         if self._tracer is not None:
             self._tracer.finish()
@@ -184,9 +194,9 @@ class _Supervisor:
         with contextlib.suppress(GreedwError):
             client.send(calls.Stop(job, "its script was interrupted"))
 
-    def _poll_interrupt(self) -> None:
-        """Wait briefly, and pass the user's interrupt to the command if there is one."""
-        time.sleep(_POLL_S)
+    def _pass_requests(self, awaited: int) -> None:
+        """Wait for a change or a process's exit, and pass any interrupt to the command."""
+        self._changes.wait(awaited)
         if self._execution.is_marked("restart-requested"):
             self._kill()
         if not InterruptRequest(self._directory.path).take():
@@ -214,9 +224,11 @@ class _Supervisor:
                 self._imports = imports
                 self._expect_job()
             if time.monotonic() > next_scan_s:
+                started_s = time.thread_time()
                 self._report_unhooked()
-                next_scan_s = time.monotonic() + _SCAN_INTERVAL_S
-            self._poll_interrupt()
+                pause_s = _SCAN_PAUSE_FACTOR * (time.thread_time() - started_s)
+                next_scan_s = time.monotonic() + max(pause_s, _SCAN_INTERVAL_S)
+            self._pass_requests(self._child.process.pid)
 
     def _expect_job(self) -> None:
         record = self._record
