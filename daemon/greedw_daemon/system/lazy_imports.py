@@ -55,7 +55,10 @@ class _KeptModules:
             return None
         if path is not None and not loader.path.startswith(tuple(one + os.sep for one in path)):
             return None  # its package has been redirected
-        return spec_from_file_location(name, loader.path, loader=loader)
+        spec = spec_from_file_location(name, loader.path)
+        assert spec is not None, "it is a source file"
+        spec.loader = loader
+        return spec
 
 
 def defer_imports() -> None:
