@@ -14,8 +14,8 @@ from types import CodeType
 from typing import Final
 
 _PACKAGES: Final = "greedw_cli", "greedw_daemon", "greedw_p2p"
-_EAGER_MODULE: Final = "greedw_daemon.runs.termination"
-"""Signal handlers use this module, and could find it half imported."""
+_EAGER: Final = frozenset({"greedw_daemon.runs.termination", "greedw_daemon.system.parent_death"})
+"""Signal handlers and forked children use these modules, and could find them half imported."""
 
 
 class _KeptSource(SourceFileLoader):
@@ -71,7 +71,7 @@ def defer_imports() -> None:
 
 def _may_defer(importer: str | None, imported: str, _names: object) -> bool:
     is_own = importer is not None and importer.startswith((*_PACKAGES, "__main__"))
-    return is_own and _EAGER_MODULE not in {importer, imported}
+    return is_own and _EAGER.isdisjoint((importer, imported))
 
 
 def _read_all(package: str, directory: str) -> Iterator[_KeptSource]:
