@@ -266,7 +266,7 @@ def test_solo_time_has_the_fixed_cost_but_none_of_the_costs_of_rounds() -> None:
     assert sum(spent_ms) == 3_550
 
 
-@pytest.mark.parametrize("delayed", [0, 1, 3, 4, 5])
+@pytest.mark.parametrize("delayed", range(5))
 def test_one_delayed_pass_does_not_distort_a_scripts_short_step(delayed):
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     mode = SimpleNamespace(local=None, choice=None)
@@ -288,15 +288,17 @@ def test_one_delayed_pass_does_not_distort_a_scripts_short_step(delayed):
     )
     cost = calibrate_job(replica, aligned_floats(1), spec, lambda: 10**6 * sum(spent_ms))
     assert cost == Calibration(1e6, 0, 0, 32e6)
-    assert len(spent_ms) == 6
+    assert len(spent_ms) == 5
 
 
+@pytest.mark.parametrize("batch", [4, 16])
 @pytest.mark.parametrize(("sample_s", "first_factor"), [(0.5, 0.3), (0.5, 3), (20, 0.5), (20, 2)])
-def test_scripts_long_step_is_timed_on_a_typical_batch(monkeypatch, sample_s, first_factor):
+def test_scripts_long_step_is_timed_on_a_typical_batch(monkeypatch, sample_s, first_factor, batch):
     monkeypatch.setattr(calibration, "_typical_share", lambda _spec, _replica, n: (3, 64 - n))
     mode = SimpleNamespace(local=None, choice=None)
     sizes = {"round_samples": 16, "unit_samples": 1, "rounds": 100, "first_round": 0}
-    spec = SimpleNamespace(kind="program", script=object(), mode=mode, **sizes)
+    script = SimpleNamespace(batch_size=batch)
+    spec = SimpleNamespace(kind="program", script=script, mode=mode, **sizes)
     spec.batch_range = lambda number: (16 * number, 16 * number + 16)
     spent_s = []
 
@@ -315,6 +317,29 @@ def test_scripts_long_step_is_timed_on_a_typical_batch(monkeypatch, sample_s, fi
     cost = calibrate_job(replica, aligned_floats(1), spec, lambda: round(1e9 * sum(spent_s)))
     assert cost.duration_ns(16) == pytest.approx(16e9 * sample_s)
     assert sum(spent_s) < 300
+    assert sum(spent_s) <= (2 + batch) * sample_s
+
+
+def test_step_that_is_timed_on_one_batch_has_one_update_and_one_copy(monkeypatch):
+    monkeypatch.setattr(calibration, "_typical_share", lambda _spec, _replica, n: (0, 16 - n))
+    mode, script = SimpleNamespace(local=None, choice=None), SimpleNamespace(batch_size=4)
+    sizes = {"round_samples": 16, "unit_samples": 1, "rounds": 100, "first_round": 0}
+    spec = SimpleNamespace(kind="program", script=script, mode=mode, **sizes)
+    spent_ms, copy_ms, step_ms = [], 100, 200
+
+    def compute(_round, _start, samples, gradient, **_):
+        spent_ms.append(500 * samples + (0 if gradient is None else copy_ms))
+        return MetricSums(1, 1.0, 0)
+
+    replica = SimpleNamespace(
+        accumulates=True,
+        layout=None,
+        compute=compute,
+        apply=lambda *_: spent_ms.append(copy_ms + step_ms),
+        **dict.fromkeys(("begin_share", "digest"), lambda *_, **__: None),
+    )
+    cost = calibrate_job(replica, aligned_floats(1), spec, lambda: 10**6 * sum(spent_ms))
+    assert cost == Calibration(500e6, 100e6, 300e6, 8200e6, download_ns=100e6, upload_ns=100e6)
 
 
 def test_local_sgd_prefers_a_timed_whole_step_to_a_line_through_small_shares():

@@ -68,7 +68,14 @@ SOLO_STEP_NS_MAX: Final = 5_000_000_000
 
 SCRIPT_STEP_NS_MAX: Final = 120_000_000_000
 """The limit for a script, which trains meanwhile. Its samples may differ so much in cost that a few
-say little about a step. A longer step is timed on as much of a typical one as fits the limit."""
+say little about a batch. A longer batch is timed on as much of a typical one as fits the limit."""
+
+SCRIPT_BATCHES_NS: Final = 2_000_000_000
+"""A longer step of a script is timed on the typical batches that fit this time, at least on one."""
+
+_UPDATE_FRACTION_MIN: Final = 0.05
+"""An update includes a copy of the gradient. If it takes less than this fraction of a pass, the
+difference between two passes shows only noise, and not the time of the other copy."""
 
 REPEATED_STEP_ROUNDS_MIN: Final = 100
 """Length of a job that times its step twice. Page faults make the first pass about 10 % slower."""
@@ -260,12 +267,15 @@ def calibrate_job(
     times_solo = replica.accumulates and spec.mode.local is None and rounds >= APPLY_PASSES
     measure = program_cost if spec.kind == PROGRAM and not times_solo else fit_cost
     cost = JobCost()
-    solo_ns_max = _affordable_step_ns(rounds)
+    solo_ns_max, solo_samples = _affordable_step_ns(rounds), samples
     if times_solo and spec.script is not None:
         solo_ns_max = SCRIPT_STEP_NS_MAX
         typical = cache(partial(_typical_share, spec, replica))
         cost = _upper_bound(lambda n: time_of(n, *typical(n)), samples, spec.unit_samples)
-        if cost.duration_ns(samples) > solo_ns_max:
+        if cost.duration_ns(samples) > SCRIPT_BATCHES_NS and (batch := spec.script.batch_size):
+            batches = max(int(SCRIPT_BATCHES_NS / cost.duration_ns(batch)), 1)
+            solo_samples = min(batches * batch, samples)
+        if cost.duration_ns(solo_samples) > solo_ns_max:
             count = (
                 max(int(solo_ns_max / cost.sample_ns) // spec.unit_samples, 1) * spec.unit_samples
             )
@@ -282,8 +292,8 @@ def calibrate_job(
         return Calibration()
     if spec.kind == PROGRAM and not (math.isfinite(sum(losses)) and is_finite(gradient)):
         return Calibration()
-    if times_solo and cost.duration_ns(samples) <= solo_ns_max:
-        solo = _time_solo(replica, gradient, min(times), spec, timed)
+    if times_solo and cost.duration_ns(solo_samples) <= solo_ns_max:
+        solo = _time_solo(replica, gradient, min(times), solo_samples, spec, timed)
         if solo.sample_ns and isinstance(replica, MeteredReplica):
             solo = replace(solo, saved_percent=replica.saved_percent())
         return replace(solo, compression_ns=_time_compression(replica, spec, timed))
@@ -347,28 +357,38 @@ def _time_solo(
     replica: Replica,
     gradient: Gradient,
     smallest: _TimedShare,
+    solo_samples: int,
     spec: JobSpec,
     timed: Callable[[Callable[[], object]], int],
 ) -> Calibration:
     """Time a round in single-node mode, and fit the cost of shares to it and to a small share.
 
-    The optimizer takes at most ``APPLY_PASSES`` steps.
+    If a round has more than ``solo_samples``, its time is extrapolated from that many. The
+    optimizer takes at most ``APPLY_PASSES`` steps.
     """
     count, share_ns, *location = smallest
     are_usable: list[bool] = []
     samples = spec.round_samples
-    number = 0 if spec.script is None else _typical_share(spec, replica, samples)[0]
+    number, start = (0, 0) if spec.script is None else _typical_share(spec, replica, solo_samples)
+
+    def compute_batches() -> None:
+        loss = compute_for_timing(replica, None, solo_samples, number, start)
+        are_usable.append(math.isfinite(loss))
 
     def train_ns() -> int:
-        return timed(lambda: are_usable.append(replica.train(number).is_usable))
+        if solo_samples == samples:
+            return timed(lambda: are_usable.append(replica.train(number).is_usable))
+        return timed(compute_batches) * samples // solo_samples + update_ns - upload_ns
 
     # The first step allocates the optimizer's state. The passes after it have their own gradients.
     update_ns = min(timed(lambda: replica.apply(0, gradient)) for _ in range(2))
     release_scratch(gradient, replica.layout)
     copy_ns = 0
-    if count < samples:
+    if count < samples and update_ns > _UPDATE_FRACTION_MIN * share_ns:
         uncopied_ns = timed(lambda: compute_for_timing(replica, None, count, *location))
         copy_ns = max(share_ns - uncopied_ns, 0)
+    # The timed update includes the copy in the other direction, which a solo step lacks too.
+    upload_ns = min(copy_ns, update_ns)
     solo_ns = _min_time(train_ns, WHOLE_STEP_PASSES, BUDGET_NS)
     if (
         len(are_usable) == 1
@@ -382,8 +402,6 @@ def _time_solo(
     apply_ns = update_ns + timed(replica.digest)
     if count == samples:
         return Calibration(share_ns / samples, 0.0, apply_ns, solo_ns)
-    # The timed update includes the copy in the other direction, which a solo step lacks too.
-    upload_ns = min(copy_ns, update_ns)
     whole_ns = max(solo_ns - (update_ns - upload_ns) + copy_ns, share_ns, 1)
     slope_ns = (whole_ns - share_ns) / (samples - count)
     sample_ns = min(max(slope_ns, whole_ns / (samples + SAMPLES_MAX)), whole_ns / samples)
