@@ -3,14 +3,16 @@
 import inspect
 import os
 from collections.abc import Hashable, Iterator
+from contextlib import AbstractContextManager
 from enum import Enum, auto
 from itertools import dropwhile, takewhile
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.programs.value_uses import ValueUse, use_of
-from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.pytorch.tensors import Tensor, private_torch, torch
 
 VALUE_READS: Final = frozenset({
     "__array__", "__bool__", "__contains__", "__float__", "__index__", "__int__", "allclose",
@@ -18,6 +20,7 @@ VALUE_READS: Final = frozenset({
 })  # fmt: skip
 """The functions that turn a tensor's values into Python objects. ``Tensor.float`` is a cast."""
 
+_SCALAR_TYPES: Final = frozenset({bool, float, int, str, type(None)})
 _TRACING: Final = ("greedw_p2p.pytorch.", "torch._tensor", "torch.overrides", "torch.utils.")
 _FRAMEWORKS: Final = ("peft.", "transformers.", "trl.")
 
@@ -106,13 +109,27 @@ def name_of(function: Any) -> str:  # noqa: ANN401
     return getattr(function.__self__, "__name__", "") if name == "__get__" else name
 
 
-def tensors_in(value: object) -> list[Tensor]:
+def tensors_in(*values: Any) -> list[Tensor]:  # noqa: ANN401
     """Return the tensors among a call's arguments or results, also those that bound a slice."""
     found: list[Tensor] = []
-    for one in flatten_arguments(value):
-        parts = (one.start, one.stop) if isinstance(one, slice) else (one,)
-        found += (part for part in parts if isinstance(part, torch.Tensor))
+    for one in values:
+        if type(one) in _SCALAR_TYPES:  # this function is a large part of a trace's time
+            continue
+        if isinstance(one, torch.Tensor):
+            found.append(one)
+        elif is_list_or_tuple(one):
+            found += tensors_in(*one)
+        elif isinstance(one, slice):
+            found += tensors_in(one.start, one.stop)  # pyright: ignore[reportUnknownMemberType]
+        elif is_mapping(one):
+            found += tensors_in(*one.values())
     return found
+
+
+def unintercepted() -> AbstractContextManager[object]:
+    """Return a context for a trace's own calls, each of which would pass through all handlers."""
+    context: AbstractContextManager[object] = private_torch._C.DisableTorchFunction()  # noqa: SLF001
+    return context
 
 
 def _stack() -> Iterator[FrameType]:

@@ -17,6 +17,7 @@ from itertools import islice
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.pytorch.model.callers import unintercepted
 from greedw_p2p.pytorch.tensors import Tensor, intercepting, torch
 
 Node = Any
@@ -79,7 +80,10 @@ class LossTerms:
 
     def _call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         result = function(*args, **kwargs)
-        node = result.grad_fn if isinstance(result, torch.Tensor) else None
+        if not isinstance(result, torch.Tensor):
+            return result
+        with unintercepted():
+            node = result.grad_fn
         if node is None or node in self._operations:
             return result
         callers = _callers()

@@ -20,7 +20,14 @@ from greedw_p2p.programs.program import IGNORED_LABEL, Batch, Program
 from greedw_p2p.programs.type_guards import is_pair
 from greedw_p2p.programs.value_uses import ValueUse
 from greedw_p2p.pytorch.model import label_means
-from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, Code, name_of, tensors_in
+from greedw_p2p.pytorch.model.callers import (
+    VALUE_READS,
+    Callers,
+    Code,
+    name_of,
+    tensors_in,
+    unintercepted,
+)
 from greedw_p2p.pytorch.model.padding_trace import PaddingTrace
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, intercepting, torch
 
@@ -136,13 +143,19 @@ class _Trace:
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         """Call a PyTorch function, and record the origin of its results."""
         result = function(*args, **kwargs)
-        inputs = tensors_in((args, kwargs))
+        with unintercepted():
+            self._follow(name_of(function), args, kwargs, result)
+        return result
+
+    def _follow(
+        self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any], result: object
+    ) -> None:
+        inputs = tensors_in(*args, *kwargs.values())
         if self._has_plain_values:
             self._adopt(inputs)
-        origins: list[_Origin] = [self._origins[one] for one in inputs if one in self._origins]
+        origins: list[_Origin] = list(filter(None, map(self._origins.get, inputs)))
         if not origins:
-            return result
-        name = name_of(function)
+            return
         if not (is_read := name in VALUE_READS):
             name = name.strip("_")
         origin = _Origin(
@@ -163,7 +176,7 @@ class _Trace:
             self._note_counts(frozenset({_Count(origin.selected)}))
         is_check = name in {"isfinite", "isinf", "isnan"} and origin.uses_model
         if is_check or name.endswith("_like") or name.startswith("new_"):
-            return result
+            return
         outputs = tensors_in(inputs[0] if name == "setitem" else result)
         selections = self._selections(name, args, len(outputs), origin)
         for number, output in enumerate(outputs):
@@ -171,8 +184,7 @@ class _Trace:
                 own = (
                     replace(origin, rows=frozenset({selections[number]})) if selections else origin
                 )
-                self._origins[output] = self._origin_of(name, args, kwargs, output, own)
-        return result
+                self._origins[output] = self._origin_of(name, args, kwargs, inputs, output, own)
 
     def _adopt(self, inputs: list[Tensor]) -> None:
         """Follow the tensors that the loss may have made from the batch's texts or arrays."""
@@ -260,11 +272,11 @@ class _Trace:
         name: str,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
+        inputs: list[Tensor],
         output: Tensor,
         origin: _Origin,
     ) -> _Origin:
-        inputs = tensors_in((args, kwargs))
-        first, selected = self._origins.get(inputs[0], _Origin()), origin.selected
+        first, selected = self._origins.get(inputs[0]) or _Origin(), origin.selected
         masks = [one for one in inputs[1:] if one.dtype == torch.bool and one in self._origins]
         if name == "getitem" and masks:
             return replace(origin, selected=int(masks[0].sum()))
@@ -276,7 +288,8 @@ class _Trace:
             return replace(origin, selected=len(output))
         is_kept = selected is not None and not name.startswith(_SCATTERS) and output.ndim > 0
         is_reduced = not output.ndim or first.selected not in output.shape
-        origin = replace(origin, selected=selected if is_kept else None)
+        if selected is not None and not is_kept:
+            origin = replace(origin, selected=None)
         count = None
         if name.endswith(_LOSSES) and kwargs.get("reduction", "mean") in {"mean", "batchmean"}:
             count = self._divisor(name, inputs, kwargs, first)

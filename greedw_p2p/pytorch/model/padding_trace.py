@@ -17,7 +17,14 @@ from typing import Any, Final, Self
 from torch.utils.weak import WeakIdKeyDictionary
 
 from greedw_p2p.programs.observations import LossStructure
-from greedw_p2p.pytorch.model.callers import VALUE_READS, Callers, Code, name_of, tensors_in
+from greedw_p2p.pytorch.model.callers import (
+    VALUE_READS,
+    Callers,
+    Code,
+    name_of,
+    tensors_in,
+    unintercepted,
+)
 from greedw_p2p.pytorch.model.fixed_draws import RANDOM_FUNCTIONS
 from greedw_p2p.pytorch.tensors import Tensor, flatten_arguments, torch
 
@@ -48,9 +55,9 @@ class PaddingTrace:
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         """Call a PyTorch function, and note its use of lengths."""
         result, name = function(*args, **kwargs), name_of(function)
-        inputs = tensors_in((args, kwargs))
         if name in _SHAPE_READS:
             return self._traced_size(result) if self._callers.is_program() else result
+        inputs = tensors_in(*args, *kwargs.values())
         if name == "__len__" and inputs[0].ndim == 1 and self._is_length(result):
             if self._callers.is_program():
                 self._note(result)  # len() would drop the type
@@ -60,8 +67,9 @@ class PaddingTrace:
             self._note_window(inputs[0])
         elif name in RANDOM_FUNCTIONS:
             self._note_bounds(args, kwargs)
-        known = [one in self._positions for one in inputs if one.ndim]
-        if name != "arange" and not (known and all(known)):
+        with unintercepted():
+            arrays = [one for one in inputs if one.ndim]
+        if name != "arange" and not (arrays and all(one in self._positions for one in arrays)):
             return result
         outputs = tensors_in(result)
         if name in VALUE_READS or any(not one.ndim for one in outputs):
