@@ -57,11 +57,11 @@ class OutcomeCheck:
         self.verified_step = settings.first_step
         """The newest step whose outcomes have agreed."""
 
-    def prepare(self, step: int) -> None:
-        """Compute this side if it is due, while the process has the step's weights and the turn."""
+    def prepare(self, step: int, known: CheckedOutcome | None = None) -> None:
+        """Compute this side if it is due and not ``known``. This needs the step's weights."""
         if step != self._prepared_step and is_checked(self._settings, step):
             DEVICE_TURN.take()
-            self._own = {step: self._compute(step)}
+            self._own = {step: known or self._compute(step)}
             self._first = self._first or self._own[step]
         self._prepared_step = step
 

@@ -103,6 +103,7 @@ class InputGuard:
             if not (change.input.data and change.input.data.tolerate_caches()):
                 ignored.add(change.path)
         self.has_repeated_loss: Final = self._probe.has_repeated_loss
+        self.outcome_at: Final = self._probe.outcome_at
         self._environment: Final = dict(os.environ)
         self._carried: Final = carried_variable(recipe)
         self._written: Final = written_data(recipe, probed)

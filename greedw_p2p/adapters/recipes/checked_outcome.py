@@ -57,6 +57,11 @@ def _scaled_outcome(recipe: Recipe, step: int, scale: float, *, rerounds: bool) 
 
     with recipe.dry_run(), torch.inference_mode(False), torch.enable_grad():  # noqa: FBT003
         attempt(compute)  # a step's row can carry an unknown value only as NaN
+    return outcome_of(recipe, loss, norm, draws)
+
+
+def outcome_of(recipe: Recipe, loss: float, norm: float, draws: FixedDraws) -> CheckedOutcome:
+    """Return the outcome of a pass, with a tolerance for the dtypes that ``draws`` has seen."""
     tolerance = _CPU_TOLERANCE if recipe.device.type == "cpu" else _GPU_TOLERANCE
     return CheckedOutcome(loss, norm, _HALF_TOLERANCE if draws.has_half_precision else tolerance)
 

@@ -127,8 +127,16 @@ class RecipeSummary(Record, frozen=True):
             order=recipe.orders.short_record(),
         )
 
-    def examined(self, recipe: Recipe, *, has_repeated_loss: bool = False) -> Self:
+    def examined(
+        self,
+        recipe: Recipe,
+        outcome: CheckedOutcome | None = None,
+        *,
+        has_repeated_loss: bool = False,
+    ) -> Self:
         """Return the summary with the results of passes at the recipe's first step.
+
+        ``outcome`` and ``has_repeated_loss`` are those results that a probe has already given.
 
         Raises:
             ProgramError: the loss of a batch is not repeatable.
@@ -149,7 +157,7 @@ class RecipeSummary(Record, frozen=True):
             ),
             tuple(recipe.average_rules),
             parameters,
-            compute_outcome(recipe, 0),
+            outcome or compute_outcome(recipe, 0),
             _dropout_of(recipe.model),
             recipe.writes.unread,
         )

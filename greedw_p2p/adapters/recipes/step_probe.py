@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -18,10 +18,15 @@ from greedw_p2p.adapters.inputs.input_records import InputChange
 from greedw_p2p.adapters.inputs.placeholders import Place, hidden
 from greedw_p2p.adapters.inputs.step_inputs import StepInputs
 from greedw_p2p.adapters.objects.contents import SCALARS, digest_of, is_a
-from greedw_p2p.adapters.recipes.checked_outcome import warn_of_unknown_norm
+from greedw_p2p.adapters.recipes.checked_outcome import (
+    CheckedOutcome,
+    outcome_of,
+    warn_of_unknown_norm,
+)
 from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.description.program_settings import Precision
+from greedw_p2p.pytorch.model.fixed_draws import DrawWatch
 from greedw_p2p.pytorch.summaries import projection
 from greedw_p2p.pytorch.tensors import torch
 
@@ -42,6 +47,9 @@ class StepOutcome(NamedTuple):
     used: Sequence[Place] = ()
     """The hidden variables that the step has needed."""
 
+    checked: CheckedOutcome | None = None
+    """The result of ``compute_outcome``, if the probe is known to have made the same pass."""
+
 
 _COMPARED: Final = ("samples", "loss", "gradient", "written")
 
@@ -54,18 +62,23 @@ def probe_step(
     is_scaled: bool = False,
     needs_job: bool = False,
     hides: Sequence[Place] = (),
+    watches_draws: bool = False,
 ) -> StepOutcome:
     """Compute a probe after ``step`` steps. ``observe`` is called before its effects are undone."""
     samples = loss = gradient = written = math.nan
     step, error, used = min(step, recipe.settings.steps - 1), "", list[Place]()
+    draws = DrawWatch(recipe.module)
+    watching = draws.active if watches_draws else nullcontext
 
     def compute() -> None:
         nonlocal samples, loss, gradient, written
         with hidden(hides, used):
             samples = _samples_digest(recipe)
-            value = recipe.small_loss(step, is_mean=True)
+            with watching():
+                value = recipe.small_loss(step, is_mean=True)
         loss, written = float(value.detach()), projection(recipe.writes.current_tensors())
-        norm = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
+        with watching():
+            norm = recipe.gradient_norm(recipe.scaled(value) if is_scaled else value)
         gradient = math.inf if math.isnan(norm) else norm
 
     # If the script's next step fails too, it does so after the script has saved this one.
@@ -77,7 +90,9 @@ def probe_step(
         error = unknown.reason
     elif unknown:
         warn_of_unknown_norm()
-    return StepOutcome(samples, loss, gradient, written, error, used)
+    is_outcome = watches_draws and not draws.may_differ and math.isfinite(loss + gradient)
+    checked = outcome_of(recipe, loss, gradient, draws) if is_outcome else None
+    return StepOutcome(samples, loss, gradient, written, error, used, checked)
 
 
 def calibrate_loss_scale(recipe: Recipe, step: int) -> None:
@@ -105,7 +120,7 @@ class StepProbe:
     def calibrate(self, inputs: StepInputs) -> list[InputChange]:
         """Record the first probe, and return the inputs that it changes."""
         changes: list[InputChange] = []
-        self.recorded = self._probe(self._step, lambda: changes.extend(inputs.changes()))
+        self.record(self._step, lambda: changes.extend(inputs.changes()))
         self._first_samples = self.recorded.samples
         writes = self._recipe.writes
         self.has_repeated_loss = is_same_loss(self.recorded.loss, writes.loss, ROUNDING)
@@ -128,8 +143,13 @@ class StepProbe:
         """Record a probe at the current weights."""
         self._step = step
         self._groups = self._settings()
-        self.recorded = self._probe(step, observe, hides=hides)
+        self.recorded = self._probe(step, observe, hides=hides, watches_draws=True)
         return self.recorded
+
+    def outcome_at(self, step: int) -> CheckedOutcome | None:
+        """Return the result of ``compute_outcome`` at the recorded weights, if that is known."""
+        is_steady = self.has_repeated_loss and not self._unsteady
+        return self.recorded.checked if is_steady and step == self._step else None
 
     def compute(
         self, observe: Callable[[], None] = lambda: None, hides: Sequence[Place] = ()

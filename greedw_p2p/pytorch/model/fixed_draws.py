@@ -20,6 +20,9 @@ RANDOM_FUNCTIONS: Final = {
     "bernoulli", "bernoulli_", "exponential_", "multinomial", "normal", "normal_", "poisson",
     "rand", "rand_like", "randint", "randint_like", "randn", "randn_like", "random_", "uniform_",
 }  # fmt: skip
+_CHANGED_FUNCTIONS: Final = {"batch_norm", "multi_head_attention_forward", "randperm", "rrelu"}
+"""The functions that ``FixedDraws`` changes, besides dropout and ``RANDOM_FUNCTIONS``."""
+
 _PRODUCTS: Final = {
     "addmm", "bmm", "conv1d", "conv2d", "conv3d", "linear", "matmul",
     "scaled_dot_product_attention",
@@ -55,6 +58,11 @@ class FixedDraws:
         self.has_batch_norm = False
         self.has_class_weights = False
         self.has_half_precision = False
+
+    @property
+    def has_drawn(self) -> bool:
+        """Whether the call has recorded or replayed a draw."""
+        return self._draw_count > 0
 
     @contextmanager
     def active(self) -> Generator[None]:
@@ -158,6 +166,30 @@ class FixedDraws:
         arguments = (loss,), (torch.ones_like(loss),), False, False, ()
         with intercepting(self._call):
             engine.run_backward(*arguments, allow_unreachable=True, accumulate_grad=True)
+
+
+class DrawWatch(FixedDraws):
+    """Leaves a call as it is, and finds out whether fixed draws could give another result."""
+
+    def __init__(self, model: Module) -> None:
+        super().__init__(model, DrawRecording(), None)
+        self.may_differ = False
+
+    def _must_disable(self, module: Module) -> bool:
+        is_identity = type(module) is torch.nn.Dropout and not module.p
+        self.may_differ |= not is_identity and super()._must_disable(module)
+        return False
+
+    def _call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
+        name: str = getattr(function, "__name__", "")
+        if name == "scaled_dot_product_attention":
+            is_changed = bool(args[4] if len(args) > 4 else kwargs.get("dropout_p"))
+        elif "dropout" in name:
+            is_changed = kwargs.get("p") != 0 and kwargs.get("training") is not False
+        else:
+            is_changed = name in RANDOM_FUNCTIONS or name in _CHANGED_FUNCTIONS
+        self.may_differ |= is_changed
+        return function(*args, **kwargs) if is_changed else super()._call(function, args, kwargs)
 
 
 def host_draws() -> AbstractContextManager[object]:
