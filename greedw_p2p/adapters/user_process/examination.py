@@ -110,5 +110,6 @@ class FirstStep:
             guard = PendingGuard(recipe, inputs, self.schedule)
             if self.summary is None or irreversible or record.depends_on_first_batch:
                 return Examination(guard, None)
-            summary = self.summary.examined(recipe, has_repeated_loss=inputs.has_repeated_loss)
+            outcome, is_repeated = inputs.outcome_at(0), inputs.has_repeated_loss
+            summary = self.summary.examined(recipe, outcome, has_repeated_loss=is_repeated)
             return Examination(guard, summary)

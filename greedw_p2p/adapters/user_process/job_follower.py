@@ -142,7 +142,7 @@ class JobFollower:
 
     def prepare_hand_over(self, inputs: InputGuard) -> None:
         """Continue with the guard of a pending job, which has just checked this step."""
-        self._outcomes.prepare(self.step)
+        self._outcomes.prepare(self.step, inputs.outcome_at(self.step))
         self._record(inputs)
         self._checked_step = self.step
 
