@@ -5,13 +5,14 @@ must be the script's. The *analysis* of the first gradient and of split batches 
 passes. Its findings hold for all workers of one *platform*, so only one of them makes it.
 """
 
+import math
 import sys
 import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from greedw_p2p.adapters.checks.failed_checks import overridable
+from greedw_p2p.adapters.checks.failed_checks import attempt, overridable
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
@@ -20,6 +21,7 @@ from greedw_p2p.program_errors import is_out_of_memory
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.pytorch.devices import Device, describe_device, wait_for_failed_backward
+from greedw_p2p.pytorch.summaries import summarize
 from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.shipping.packages import read_package_list, version_mismatches
 
@@ -37,15 +39,38 @@ class Admission(NamedTuple):
 
 
 def admit(
-    recipe: Recipe, summary: RecipeSummary, host: ProgramHost, warn: Callable[[str], None]
+    recipe: Recipe,
+    summary: RecipeSummary,
+    host: ProgramHost,
+    warn: Callable[[str], None],
+    prepared: Admission | None = None,
 ) -> Admission:
     """Raise AdmissionError unless a recipe in its initial state is the script's."""
     summary.check_structure(recipe)
     summary.check_samples(recipe)
+    admission = prepared or _measure(recipe, host)
+    with overridable(warn if summary.ignores_checks else None):
+        summary.check_values(recipe, admission.outcome)
+    return admission
+
+
+def prepare_admission(
+    recipe: Recipe, summary: RecipeSummary, host: ProgramHost
+) -> Admission | None:
+    """Compute a worker's side of ``admit`` before the reference exists. ``admit`` repeats failures.
+
+    The recipe and ``summarize`` keep the results that are not returned.
+    """
+    admission = _measure(recipe, host)
+    summarize(one for one in recipe.module.parameters() if one.is_cpu and not one.requires_grad)
+    if describe_device(recipe.device) == summary.device:
+        attempt(lambda: recipe.first_probe)
+    return admission if math.isfinite(admission.outcome.norm) else None
+
+
+def _measure(recipe: Recipe, host: ProgramHost) -> Admission:
     outcomes: list[CheckedOutcome] = []
     headroom = host.measure_headroom(lambda: outcomes.append(compute_outcome(recipe, 0)))
-    with overridable(warn if summary.ignores_checks else None):
-        summary.check_values(recipe, outcomes[0])
     return Admission(outcomes[0], headroom)
 
 
