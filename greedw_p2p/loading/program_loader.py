@@ -67,6 +67,7 @@ class ProgramLoader:
             program = self.load(path)
             if isinstance(program, AdmittedProgram):
                 if program.awaits_reference and not options.reference:
+                    program.prepare_admission(self.host)
                     return
                 program.admit(options.reference, self.host)
                 # An analysis lets the framework take a step, which needs the untouched model. Any

@@ -27,6 +27,10 @@ class AdmittedProgram(Program):
         """Whether this worker will probably adopt the analysis of the script's machine."""
 
     @abstractmethod
+    def prepare_admission(self, host: ProgramHost) -> None:
+        """Make the passes of ``admit``, which need no reference; raises ProgramError."""
+
+    @abstractmethod
     def admit(self, reference: bytes, host: ProgramHost) -> None:
         """Compare this process with the script's, unless it has passed; raises ProgramError."""
 

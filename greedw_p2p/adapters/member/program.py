@@ -28,6 +28,7 @@ from greedw_p2p.adapters.member.admission import (
     admit,
     fits_whole_batches,
     platform_of,
+    prepare_admission,
     resembles_script,
 )
 from greedw_p2p.adapters.member.member_guard import MemberGuard
@@ -137,6 +138,7 @@ class ScriptProgram(AdmittedProgram):
         self.platform = platform_of(recipe, self.directory)
         self.platform_0_6 = platform_of(recipe, self.directory, is_from_0_6=True)
         self._admission: Admission | None = None
+        self._prepared: Admission | None = None
         self._worker_id = os.getpid()
         self._is_verified = self._is_step = False
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
@@ -285,6 +287,12 @@ class ScriptProgram(AdmittedProgram):
         """Whether this worker will probably adopt the analysis of the script's machine."""
         return resembles_script(self._recipe.device, self._recipe_summary, self.directory)
 
+    def prepare_admission(self, host: ProgramHost) -> None:
+        """Make the passes of ``admit``, which need no reference; raises ProgramError."""
+        if self._prepared is None:
+            with leaving_member_out(), self.wrap_errors("the first step"):
+                self._prepared = prepare_admission(self._recipe, self._recipe_summary, host)
+
     def admit(self, reference: bytes, host: ProgramHost) -> None:
         """Compare this process with the script's, before it loads a state; raises ProgramError."""
         self._order.on_change = host.discard_prefetched
@@ -299,7 +307,8 @@ class ScriptProgram(AdmittedProgram):
         if summary.value_names:
             self._layout = RowLayout(summary.value_names, summary.settings.accumulate)
         with leaving_member_out(), self.wrap_errors("the first step"):
-            self._admission = admit(self._recipe, summary, host, self.warnings.append)
+            warn = self.warnings.append
+            self._admission = admit(self._recipe, summary, host, warn, self._prepared)
 
     def fits_whole_batches(self) -> bool:
         """Return whether this machine has the memory for ``verify``."""
