@@ -37,13 +37,14 @@ def attention(rate):
     return Layer(lambda x: functional.scaled_dot_product_attention(x, x, x, dropout_p=rate))
 
 
-def recipe_of(layer, factor=1.0):
+def recipe_of(layer, factor=1.0, passes=None):
+    passes = [] if passes is None else passes
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(2, 8), layer, nn.Linear(8, 1))
     loader = torch.utils.data.DataLoader(torch.rand(8, 2), 4)
 
     def loss(batch, _):
-        print("pass")
+        passes.append(len(batch))
         return factor * model(batch).square().mean()
 
     parts = SamplerOrders(loader, 2), torch.optim.SGD(model.parameters()), [], ScriptSettings(2, 2)
@@ -88,15 +89,15 @@ def test_probe_that_fixed_draws_would_change_is_no_outcome_and_keeps_its_values(
     assert watched[:4] == pytest.approx(plain[:4], rel=0, abs=0, nan_ok=True)
 
 
-def test_prepared_admission_needs_no_pass_and_still_refuses_another_loss(capsys):
-    script, host = recipe_of(nn.Dropout()), ProgramHost()
+def test_prepared_admission_needs_no_pass_and_still_refuses_another_loss():
+    script, host, passes = recipe_of(nn.Dropout()), ProgramHost(), []
     summary = RecipeSummary.unexamined(script)
-    same, other = recipe_of(nn.Dropout()), recipe_of(nn.Dropout(), 2.0)
+    same, other = recipe_of(nn.Dropout(), passes=passes), recipe_of(nn.Dropout(), 2.0)
     prepared = [prepare_admission(one, summary, host) for one in (same, other)]
     summary = summary.examined(script)
-    capsys.readouterr()
+    passes.clear()
 
     assert admit(same, summary, host, pytest.fail, prepared[0]).outcome == summary.outcome
-    assert not capsys.readouterr().out
+    assert not passes
     with pytest.raises(AdmissionError, match="the loss of a batch is"):
         admit(other, summary, host, pytest.fail, prepared[1])
