@@ -44,6 +44,7 @@ from greedw_p2p.programs.observations import (
     LossCall,
     LossStructure,
     Observation,
+    ObservedGroup,
     SplitAnalysis,
     TracedBatch,
 )
@@ -134,6 +135,7 @@ def inspect_program(
             regrouping=grouping.regrouping,
             typical_size=_typical_size(batches) if program.batch_size else 0,
             shapes=grouping.shapes,
+            joined_samples=grouping.joined_samples,
         )
     findings = program.complete_findings(findings)
     if splitting.has_batch_norm and findings.script is None and not obstacle:
@@ -181,7 +183,7 @@ def splits_alike(own: ProgramFindings, other: ProgramFindings) -> bool:
     """Return whether an analysis has verified the way in which another one splits batches."""
     fields = "loss", "is_splittable", "has_flexible_micro_batch", "slicing", "part_samples"
     is_regrouped_alike = other.regrouping in {Regrouping.NONE, own.regrouping}
-    is_regrouped_alike &= own.shapes == other.shapes
+    is_regrouped_alike &= own.shapes == other.shapes and own.joined_samples >= other.joined_samples
     return is_regrouped_alike and all(getattr(own, one) == getattr(other, one) for one in fields)
 
 
@@ -196,6 +198,7 @@ def check_splitting(
             own = _analyze(program, backend, observer, seed, program.batch_size, findings.slicing)
             is_exact = own.kind is findings.loss and not (own.obstacle or own.uncertainty)
             is_exact &= own.samples_min <= findings.part_samples
+            is_exact &= not (findings.joined_samples and own.reads_values)
     if is_exact and findings.has_flexible_micro_batch:
         read = partial(_read_batch, program, backend, seed)
         is_exact = regrouping.is_exact(program, backend, read, findings)
@@ -318,9 +321,10 @@ def _analyze(
 ) -> SplitAnalysis:
     group, structure = range(0), LossStructure()
     has_varied: dict[FieldPath, bool] = {}
+    last = ObservedGroup(group, LossCall(0))
 
     def observe(positions: range, call: LossCall) -> Observation:
-        nonlocal group
+        nonlocal group, last
         if call.part is None or slicing is None:
             group = positions
         content = own = _read_batch(program, backend, seed, group)
@@ -331,11 +335,18 @@ def _analyze(
             structure.samples, content = len(positions), TracedBatch(content, structure)
             for path, varies in plain_values.varied_fields(own, len(group)).items():
                 has_varied[path] = has_varied.get(path, False) or varies
-        return observer(content, len(positions), call)
+            last = ObservedGroup(positions, call)
+        found = observer(content, len(positions), call)
+        if last.positions and replace(call, part=None) == last.call:
+            last.observations[positions] = found
+        return found
 
-    analyze = partial(
-        analyze_splitting, program, observe, batch, backend.host.measure_headroom, slicing
-    )
+    def measure_headroom(work: Callable[[], object]) -> float:
+        headroom = backend.host.measure_headroom(work)
+        last.headroom = headroom
+        return headroom
+
+    analyze = partial(analyze_splitting, program, observe, batch, measure_headroom, slicing)
     analysis = analyze()
     if program.obstacle and analysis is not None:
         analysis = replace(analysis, obstacle=program.obstacle)
@@ -360,7 +371,12 @@ def _analyze(
         return plain_values.uses_fields(observer, content, len(group), paths)
 
     if analysis is not None and not analysis.obstacle:
-        analysis = replace(analysis, obstacle=_traced_obstacle(structure, uses_equal_fields))
+        analysis = replace(
+            analysis,
+            obstacle=_traced_obstacle(structure, uses_equal_fields),
+            reads_values=structure.reads_values,
+            last_group=last,
+        )
     is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
         obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"

@@ -17,10 +17,15 @@ Each test here compares one pass over unlike samples with two separate passes:
 
 Regrouping (``greedw_p2p.passes``) must also pay: the samples must differ in size, and reading them
 must be cheap, because each member reads the whole step.
+
+Samples of one shape are not dealt, but a share's parts of two batches may be joined to one pass.
+That needs rule 1, and a test of the largest such pass. Its parts are the last group of
+``splitting.py`` and that group's first half, whose results are known.
 """
 
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from statistics import median, mode
 from typing import Final, NamedTuple
@@ -28,7 +33,7 @@ from typing import Final, NamedTuple
 from greedw_p2p.analysis import sample_scan
 from greedw_p2p.analysis.plain_values import plain_fields, uses_fields
 from greedw_p2p.analysis.sample_scan import ReadBatch, ScannedBatch, ScannedSample
-from greedw_p2p.analysis.splitting import is_divisible
+from greedw_p2p.analysis.splitting import HEADROOM_MIN, is_divisible
 from greedw_p2p.description.program_settings import (
     TESTED_LENGTHS_MAX,
     BatchShapes,
@@ -39,16 +44,17 @@ from greedw_p2p.description.program_settings import (
 )
 from greedw_p2p.program_errors import ProgramError, UnsupportedError
 from greedw_p2p.programs.batch_fields import fields_of, is_padded, is_plain_list
-from greedw_p2p.programs.batches import SlicingError, rows_of
+from greedw_p2p.programs.batches import SlicingError, concatenate, rows_of
 from greedw_p2p.programs.model_backend import ModelBackend
 from greedw_p2p.programs.observations import (
     LossCall,
     LossStructure,
     Observation,
+    ObservedGroup,
     SplitAnalysis,
     TracedBatch,
 )
-from greedw_p2p.programs.program import Program
+from greedw_p2p.programs.program import Batch, Program
 
 PADDING_OBSTACLE: Final = "the result of a sample may depend on the padding of its batch"
 
@@ -65,10 +71,11 @@ audio. Workers measure the true costs later."""
 
 
 class RegroupingAnalysis(NamedTuple):
-    """``ProgramFindings.regrouping`` and ``shapes``."""
+    """``ProgramFindings.regrouping``, ``shapes`` and ``joined_samples``."""
 
     regrouping: Regrouping = Regrouping.NONE
     shapes: BatchShapes | None = None
+    joined_samples: int = 0
 
 
 def find_regrouping(
@@ -85,9 +92,13 @@ def find_regrouping(
     batches = [*first, *sample_scan.later_batches(program, read, first)]
     try:
         if _are_equal(read, batches):
+            if _needs_rows(read, first[0]):
+                return None
             shapes = BatchShapes(Collation.EQUAL, first[0].row_shapes)
-            return None if _needs_rows(read, first[0]) else RegroupingAnalysis(shapes=shapes)
-        return _Analysis(program, backend, read, splitting, batches).find(allowed)
+            is_mixed = allowed is Regrouping.ACROSS_BATCHES
+            joined = _joined_samples(program, backend, read, splitting) if is_mixed else 0
+            return RegroupingAnalysis(shapes=shapes, joined_samples=joined)
+        return _Analysis(backend, read, splitting, batches).find(allowed)
     except ProgramError:  # a sample alone or unlike samples cannot be collated
         return RegroupingAnalysis() if len(first[0].positions) == 1 else None
 
@@ -105,42 +116,87 @@ def is_exact(
     samples = sample_scan.scan_samples(read, batches) if batches else []
     if not (positions := _small_group(samples, 2)):
         return bool(samples)
-    tests = _Tests(program, backend, read, findings.loss)
+    tests = _Tests(backend, read, findings.loss)
     if not tests.is_exact([one for one in positions for _ in range(findings.part_samples)]):
         return False
     return findings.regrouping is not Regrouping.ACROSS_BATCHES or not tests.structure.reads_values
+
+
+def _joined_samples(
+    program: Program, backend: ModelBackend, read: ReadBatch, splitting: SplitAnalysis
+) -> int:
+    """Return the most samples of one shape in a pass over two batches; 0 if there may be none."""
+    group = splitting.last_group
+    if group is None or group.headroom < HEADROOM_MIN:
+        return 0
+    if splitting.reads_values or backend.compiled_graphs():
+        return 0
+    parts = group.positions, group.positions[: len(group.positions) // 2]
+    positions = [*parts[0], *parts[1]]
+    if len(positions) < program.batch_size:
+        return 0
+
+    def read_joined(some: Sequence[int]) -> Batch:
+        if len(some) < len(positions):
+            return read(some)
+        return concatenate(list(map(read, parts)), list(map(len, parts)))
+
+    tests = _Tests(backend, read_joined, splitting.kind, has_padding=False)
+    tests.adopt(group)
+    is_exact = tests.is_exact(positions, middle=len(parts[0]))
+    return len(positions) if is_exact and not tests.reads_values(parts[1]) else 0
 
 
 class _Tests:
     """Compares passes with their halves, and collects the findings of their traces."""
 
     def __init__(
-        self, program: Program, backend: ModelBackend, read: ReadBatch, kind: LossKind
+        self, backend: ModelBackend, read: ReadBatch, kind: LossKind, *, has_padding: bool = True
     ) -> None:
-        self._program: Final = program
         self._backend: Final = backend
         self._read: Final = read
         self._kind: Final = kind
         self.structure: Final = LossStructure()
         self.sample_times_s: Final[list[float]] = []
+        self._has_padding: Final = has_padding
+        self._call = LossCall(0)
+        self._known: dict[tuple[int, ...], Observation] = {}
+        """The passes of the previous comparison, by their positions. The next one may share one."""
 
-    def is_exact(self, positions: Sequence[int], *, is_joined: bool = False) -> bool:
+    def adopt(self, group: ObservedGroup) -> None:
+        """Take a group of ``splitting.py`` as the previous comparison."""
+        self._call = group.call
+        self._known = {tuple(part): found for part, found in group.observations.items()}
+
+    def is_exact(
+        self, positions: Sequence[int], *, middle: int = 0, is_joined: bool = False
+    ) -> bool:
         """Return whether a group equals its halves. Samples that are only joined get no padding."""
-        structure = self.structure
+        structure, known, self._known = self.structure, self._known, {}
         with self._backend.observing() as observer:
 
-            def observe(rows: range, call: LossCall) -> Observation:
-                content = self._read(positions[rows.start : rows.stop])
+            def compute(some: Sequence[int], call: LossCall) -> Observation:
+                content = self._read(some)
                 if call.term is None:
-                    structure.samples = len(rows)
-                    content = TracedBatch(content, structure, call.part is None, has_padding=True)
+                    structure.samples = len(some)
+                    content = TracedBatch(content, structure, call.part is None, self._has_padding)
                 started_s = time.perf_counter()
-                found = observer(content, len(rows), call)
-                self.sample_times_s.append((time.perf_counter() - started_s) / len(rows))
+                found = observer(content, len(some), call)
+                self.sample_times_s.append((time.perf_counter() - started_s) / len(some))
+                return found
+
+            def observe(rows: range, call: LossCall) -> Observation:
+                some = tuple(positions[rows.start : rows.stop])
+                if call.part is None or replace(call, part=None) != self._call:
+                    return compute(some, call)
+                found = known.get(some)
+                if found is None or found.has_draws:  # a part replays the draws of its own group
+                    found = compute(some, call)
+                self._known[some] = found
                 return found
 
             try:
-                is_equal = is_divisible(observe, len(positions), self._kind)
+                is_equal = is_divisible(observe, len(positions), self._kind, self._call, middle)
             except UnsupportedError:
                 return False
         if not is_equal or structure.depends_on_padding:
@@ -164,7 +220,6 @@ class _Analysis:
 
     def __init__(
         self,
-        program: Program,
         backend: ModelBackend,
         read: ReadBatch,
         splitting: SplitAnalysis,
@@ -176,7 +231,7 @@ class _Analysis:
         self._samples_min: Final = splitting.samples_min
         self._batches: Final = batches
         self._samples: Final = sample_scan.scan_samples(read, batches)
-        self._tests: Final = _Tests(program, backend, read, splitting.kind)
+        self._tests: Final = _Tests(backend, read, splitting.kind)
 
     def find(self, allowed: Regrouping) -> RegroupingAnalysis | None:
         """Implement ``find_regrouping``."""

@@ -62,7 +62,7 @@ _STEP_OFFSETS: Final = (0, 720_719, 720_720, 10, 0, 100, 1000)
 """Offsets added to the step counters, one per group, because a loss term may start late or be
 periodic. 720,720 is divisible by every integer from 1 to 16."""
 
-_HEADROOM_MIN: Final = 3
+HEADROOM_MIN: Final = 3
 """The group size is doubled only if this multiple of the last group's memory use is free."""
 
 
@@ -207,14 +207,16 @@ def with_default_obstacle(analysis: SplitAnalysis, *, has_loss_state: bool) -> S
     return replace(analysis, obstacle=next(filter(None, obstacles), ""))
 
 
-def is_divisible(observe: Observe, samples: int, kind: LossKind) -> bool:
-    """Return whether the halves of a group give its loss and its gradient.
+def is_divisible(
+    observe: Observe, samples: int, kind: LossKind, call: LossCall, middle: int = 0
+) -> bool:
+    """Return whether two parts of a group, by default its halves, give its loss and its gradient.
 
     Raises:
         UnsupportedError: the loss does something unsupported.
     """
-    calls = (LossCall(0, is_initial=is_initial) for is_initial in (False, True))
-    groups = (_compare_group(observe, range(samples), call) for call in calls)
+    calls = dict.fromkeys((call, replace(call, is_initial=True)))
+    groups = (_compare_group(observe, range(samples), one, middle) for one in calls)
     group = next(filter(None, groups), None)
     if group is None or not group.has_gradient or group.unsplittable_write:
         return False
@@ -356,8 +358,8 @@ def _compare_groups(
         start += size
         if jumps and groups and len(groups) == known:  # the device may be smaller than the script's
             size = largest = max(size // 4, len(groups[-1].positions))
-        elif headroom >= _HEADROOM_MIN:
-            growth = 2 * headroom / _HEADROOM_MIN if jumps else 2
+        elif headroom >= HEADROOM_MIN:
+            growth = 2 * headroom / HEADROOM_MIN if jumps else 2
             size = int(min(growth * size, largest))
 
 

@@ -330,6 +330,9 @@ class ProgramFindings(Record, frozen=True):
     splitting_remedy: Annotated[str, msgspec.Meta(max_length=200)] = ""
     """A change to a script with whole batches that lets them be split and keeps its result."""
 
+    joined_samples: Counter = 0
+    """The most samples in a pass that joins parts of two batches of one shape; 0 if none may."""
+
     @property
     def part_samples(self) -> int:
         """The fewest samples in a pass, if the micro-batch size is flexible."""

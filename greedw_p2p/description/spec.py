@@ -440,6 +440,12 @@ class JobSpec(Record, frozen=True):
         return findings.regrouping
 
     @property
+    def joined_samples(self) -> int:
+        """``ProgramFindings.joined_samples``; 0 if no pass may join parts of two batches."""
+        findings = None if self.program is None else self.program.findings
+        return 0 if findings is None or self.batch_shapes is None else findings.joined_samples
+
+    @property
     def batch_shapes(self) -> BatchShapes | None:
         """The limits within which a part of a batch may get its own padding, if there are any."""
         findings = None if self.program is None else self.program.findings

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import sys
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import SimpleNamespace
@@ -54,6 +55,42 @@ def rows_of(batch: Any, samples: int, rows: range) -> Any:  # noqa: ANN401
     if not shape or shape[0] != samples:
         raise SlicingError(f"a {kind.__name__} in the batch does not have one row per sample")
     return batch[rows.start : rows.stop]
+
+
+def concatenate(batches: Sequence[Any], samples: Sequence[int]) -> Any:  # noqa: ANN401
+    """Return a batch with the rows of some collated batches, which have these numbers of samples.
+
+    Raises:
+        SlicingError: the batches differ in anything but the values and the number of their rows.
+    """
+    first, pairs = batches[0], list(zip(batches, samples, strict=True))
+    kind: Any = type(first)  # pyright: ignore[reportUnknownVariableType]
+    if any(type(one) is not kind for one in batches):
+        raise SlicingError("a field of the batches has several types")
+    if is_mapping(first) and all(one.keys() == first.keys() for one in batches):
+        fields = {key: concatenate([one[key] for one in batches], samples) for key in first}
+        return mapping_like(first, fields)
+    if is_list_or_tuple(first):
+        items, make = [item for one in batches for item in one], getattr(kind, "_make", kind)
+        is_plain = all(isinstance(item, str | int | float) for item in items)
+        if is_plain and kind in {list, tuple} and all(len(one) == count for one, count in pairs):
+            return make(items)
+        if all(len(one) == len(first) for one in batches):
+            return make([concatenate(parts, samples) for parts in zip(*batches, strict=True)])
+    if isinstance(first, str | int | float | None) and all(one == first for one in batches):
+        return first
+    if not (_is_dense(first) and all(_has_rows_like(first, *pair) for pair in pairs)):
+        raise SlicingError(f"a {kind.__name__} in the batches does not have rows of one shape")
+    return (np if kind is np.ndarray else sys.modules["torch"]).concatenate(batches)
+
+
+def _is_dense(value: Any) -> bool:  # noqa: ANN401
+    is_tensor = hasattr(type(value), "is_nested") and not value.is_nested  # pyright: ignore[reportUnknownArgumentType]
+    return str(value.layout) == "torch.strided" if is_tensor else type(value) is np.ndarray
+
+
+def _has_rows_like(first: Any, array: Any, samples: int) -> bool:  # noqa: ANN401
+    return bool(array.shape == (samples, *first.shape[1:]) and array.dtype == first.dtype)
 
 
 def leaves_of_batch(batch: Any, depth: int = _OBJECT_DEPTH_MAX) -> Iterator[Any]:  # noqa: ANN401

@@ -116,10 +116,24 @@ class Observation:
     terms: tuple[Hashable, ...] = ()
     """The additive terms of a script's loss, for a whole group."""
 
+    has_draws: bool = False
+    """Whether the call has drawn random numbers, which the parts of a group replay."""
+
     @property
     def is_finite(self) -> bool:
         """Whether the loss and the gradient are finite."""
         return math.isfinite(self.loss) and bool(np.isfinite(self.gradient).all())
+
+
+@dataclass(slots=True)
+class ObservedGroup:
+    """A group of samples and its parts, whose observations a later comparison can reuse."""
+
+    positions: range
+    call: LossCall
+    observations: dict[range, Observation] = field(default_factory=dict[range, Observation])
+    headroom: float = 0.0
+    """The ratio of the free memory to that of the group's passes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +155,11 @@ class SplitAnalysis:
     slicing: BatchSlicing | None = None
     samples_min: int = 1
     """The size of the smallest parts that have given the result of their group."""
+
+    reads_values: bool = False
+    """``LossStructure.reads_values`` for all groups."""
+
+    last_group: ObservedGroup | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

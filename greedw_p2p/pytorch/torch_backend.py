@@ -451,6 +451,7 @@ class TorchBackend:
             self._loss.second_has_gradient,
             draws.has_half_precision,
             terms,
+            draws.has_drawn,
         )
 
     def _observed_loss(

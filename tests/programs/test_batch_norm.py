@@ -76,6 +76,7 @@ def test_each_sample_is_in_one_pass_of_the_minimum_size(batch, samples, cuts, si
         has_flexible_micro_batch=True,
         part_samples=8,
         pass_samples_min=8,
+        joined_samples=0,
         epoch_of=lambda _: 0,
         batch_range=lambda _: (0, samples),
     )

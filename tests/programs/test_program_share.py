@@ -1,8 +1,11 @@
 """Prediction of a machine's next micro-batches, which the loaders prefetch."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.programs.rounds.share_tracker import ShareTracker
@@ -53,3 +56,21 @@ def test_share_computed_in_parts_is_predicted_to_end_where_the_previous_share_di
         (0, 288, 300),
         (1, 0, 16),
     ]
+
+
+@given(st.integers(2, 9), st.integers(0, 40), st.integers(1, 40), st.integers(1, 15))
+def test_joined_pass_keeps_to_two_batches_and_to_its_limits(batch, start, count, size_limit):
+    spec = SimpleNamespace(
+        has_flexible_micro_batch=True,
+        part_samples=1,
+        pass_samples_min=0,
+        joined_samples=3 * (batch // 2),
+        epoch_of=lambda _: 0,
+        batch_range=lambda _: (0, 80),
+    )
+    share = range(start, start + count)
+    passes = ShareTracker(spec, batch).split(0, share, size_limit)
+    assert [n for one in passes for n in range(one.start, one.stop)] == list(share)
+    for _, first, stop in passes:
+        assert (stop - 1) // batch - first // batch <= 1
+        assert stop - first <= min(size_limit, max(batch, spec.joined_samples))

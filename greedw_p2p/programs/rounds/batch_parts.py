@@ -4,6 +4,9 @@ A part that is collated from its own samples may get less padding. That is allow
 sample of its batch is within the tested ``BatchShapes``. Any other part consists of rows of the
 program's batch. If that has no such rows, the machine with its first sample computes all of it.
 These decisions depend only on the data, so all machines make the same.
+
+Parts of two batches are read as usual, and then concatenated if both have the tested shape. That
+leaves each sample's padding and weight as they are, so each machine decides for itself.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,7 +26,13 @@ from greedw_p2p.programs.batch_fields import (
     lengths_of,
     row_shapes_of,
 )
-from greedw_p2p.programs.batches import BatchSlice, SlicingError, rows_of
+from greedw_p2p.programs.batches import (
+    BatchSlice,
+    SlicingError,
+    WeightedBatches,
+    concatenate,
+    rows_of,
+)
 from greedw_p2p.programs.program import Batch
 from greedw_p2p.programs.rounds.unlabeled import corrected_part, has_ignored_label
 
@@ -39,6 +48,12 @@ class WholeBatch(NamedTuple):
 
     positions: range
     content: Batch
+
+
+class SeparateParts(NamedTuple):
+    """The positions and contents of parts that were to share a pass, but cannot."""
+
+    parts: list[tuple[range, Batch]]
 
 
 class BatchParts:
@@ -58,8 +73,14 @@ class BatchParts:
         return range(first, min(first + self._batch_size, self._spec.samples))
 
     def read(self, epoch: int, part: range) -> Batch:
-        """Return consecutive samples of one batch, or a ``WholeBatch``; raises ProgramError."""
+        """Return consecutive samples, a ``WholeBatch`` or ``SeparateParts``.
+
+        Raises:
+            ProgramError: a sample cannot be read or collated.
+        """
         whole, shapes = self.batch_at(part.start), self._shapes
+        if self._spec.joined_samples and part.stop > whole.stop:
+            return self._joined(epoch, range(part.start, whole.stop), range(whole.stop, part.stop))
         if self._findings is not None and self._findings.slicing is not None:
             rows = range(part.start - whole.start, part.stop - whole.start)
             return BatchSlice(self.collate(epoch, whole), len(whole), rows, self._findings.slicing)
@@ -104,6 +125,21 @@ class BatchParts:
             with suppress(SlicingError):
                 return _rows(content, whole, part)
         return WholeBatch(whole, content)
+
+    def _joined(self, epoch: int, *parts: range) -> Batch:
+        contents = [self.read(epoch, part) for part in parts]
+        if all(map(self._is_joinable, parts, contents)):
+            with suppress(SlicingError):
+                return concatenate(contents, list(map(len, parts)))
+        return SeparateParts(list(zip(parts, contents, strict=True)))
+
+    def _is_joinable(self, part: range, content: Batch) -> bool:
+        # In a mean over samples, those of a short batch have a larger weight.
+        if len(self.batch_at(part.start)) < self._batch_size or self._shapes is None:
+            return False
+        if isinstance(content, WeightedBatches) or self._changes_weights(content):
+            return False
+        return row_shapes_of(fields_of(content), len(part)) == self._shapes.fields
 
     def _read_equal(self, epoch: int, part: range) -> Batch:
         """Read a part without its batch, unless it has another shape than all tested samples."""

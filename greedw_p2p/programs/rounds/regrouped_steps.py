@@ -1,7 +1,8 @@
 """Reads the samples of a script's step in the passes of ``greedw_p2p.passes.regrouping``."""
 
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 
 from greedw_p2p.description.program_settings import LossKind, Regrouping
@@ -39,11 +40,15 @@ class DealtStep(NamedTuple):
 class RegroupedSteps:
     """Deals a job's steps, except those with a damaged sample."""
 
-    def __init__(self, spec: JobSpec, parts: BatchParts) -> None:
+    def __init__(
+        self, spec: JobSpec, parts: BatchParts, guarding: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        """``guarding`` is ``Program.guarding_step``, which is too slow to enter for each sample."""
         assert spec.script is not None, "only a script's steps are regrouped"
         self._spec: Final = spec
         self._batch: Final = spec.script.batch_size
         self._parts: Final = parts
+        self._guarding: Final = guarding
 
     def deal(self, round_number: int, deal: Deal) -> DealtStep:
         """Read each sample of a round, and deal them."""
@@ -51,11 +56,13 @@ class RegroupedSteps:
         positions = range(*self._spec.batch_range(round_number))
         singles: list[Fields] = []
         kept = set[int]()
+        batches = map(self._parts.batch_at, positions[:: self._batch])
         try:
-            for number, whole in enumerate(map(self._parts.batch_at, positions[:: self._batch])):
-                singles += (samples := self._parts.singles(epoch, whole))
-                if not self._parts.is_tested(epoch, whole, samples):
-                    kept.add(number)
+            with self._guarding():
+                for number, whole in enumerate(batches):
+                    singles += (samples := self._parts.singles(epoch, whole))
+                    if not self._parts.is_tested(epoch, whole, samples):
+                        kept.add(number)
         except ProgramError:  # the machine that computes such a sample reports it
             return DealtStep(None, range(len(positions)))
         # In a mean over samples, those of a short batch have a larger weight.

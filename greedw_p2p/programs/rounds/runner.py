@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain, starmap
 from typing import Final, TypeVar
 
 import msgspec
@@ -35,7 +36,7 @@ from greedw_p2p.programs.model_backend import BatchScore, ModelBackend
 from greedw_p2p.programs.model_recipe import ModelRecipe
 from greedw_p2p.programs.program import DRY_RUN_SAMPLES, Batch, Program, format_samples, samples_at
 from greedw_p2p.programs.reading import HELD_OUT, MicroBatch
-from greedw_p2p.programs.rounds.batch_parts import BatchParts, WholeBatch
+from greedw_p2p.programs.rounds.batch_parts import BatchParts, SeparateParts, WholeBatch
 from greedw_p2p.programs.rounds.batch_sizes import size_of
 from greedw_p2p.programs.rounds.pass_limit import PassLimit
 from greedw_p2p.programs.rounds.regrouped_steps import DealtStep, Pass, RegroupedSteps
@@ -122,7 +123,10 @@ class ProgramRunner:
     def size_limit(self) -> int:
         """The largest micro-batch on this machine."""
         if self._spec.has_flexible_micro_batch:
-            return min(self._pass_limit.samples, self._backend.host.micro_batch_max)
+            samples = self._pass_limit.samples
+            if samples == self._program.batch_size:
+                samples = max(samples, self._share_tracker.joined_samples)
+            return min(samples, self._backend.host.micro_batch_max)
         return self._spec.unit_samples
 
     def warm(self) -> None:
@@ -198,7 +202,8 @@ class ProgramRunner:
         micro_batches = self._share_tracker.split(round_number, positions, self.size_limit)
         self._share_tracker.record(round_number, positions)
         parts = [range(one.start, one.stop) for one in micro_batches]
-        passes = map(Pass, parts, self._reader.batches(micro_batches, self._upcoming()))
+        contents = self._reader.batches(micro_batches, self._upcoming())
+        passes = chain.from_iterable(map(_passes_of, parts, contents))
         counts = list(map(len, parts))
         results, sizes = self._run_passes(round_number, passes, counts, compute)
         if parts and (self.meter.deal is not None or round_number >= EARLY_ROUNDS):
@@ -219,11 +224,13 @@ class ProgramRunner:
         round_samples = len(range(*spec.batch_range(round_number)))
         results: list[ResultT] = []
         sizes: list[int] = []
-        for number, one in enumerate(passes, start=1):
+        remaining = sum(counts)
+        for one in passes:
+            remaining -= len(one.positions)
             part, content = one.content if isinstance(one.content, WholeBatch) else one
             if part[0] != one.positions[0]:  # another pass computes the whole batch
                 continue
-            count, is_last = len(part), number == len(counts)
+            count, is_last = len(part), not remaining
             seed, graphs = self._seed(round_number, part[0]), self._backend.compiled_graphs()
             sizes.append(size_of(content) if spec.typical_size else 0)
             is_timed = meter.is_timed(sizes[-1], count)
@@ -282,7 +289,7 @@ class ProgramRunner:
 
     @cached_property
     def _steps(self) -> RegroupedSteps:
-        return RegroupedSteps(self._spec, self._parts)
+        return RegroupedSteps(self._spec, self._parts, self._program.guarding_step)
 
     def saved_percent(self) -> int:
         """Return the part of the first rounds' time that regrouping saves, by the passes so far."""
@@ -302,7 +309,10 @@ class ProgramRunner:
 
     def halve_micro_batches(self) -> bool:
         """Halve the micro-batch size after running out of memory; return False if impossible."""
-        samples_min = self._spec.part_samples
+        samples_min, tracker = self._spec.part_samples, self._share_tracker
+        if tracker.joined_samples and self._largest_size > self._program.batch_size:
+            tracker.joined_samples = self._program.batch_size  # whole batches may still fit
+            return True
         if not self._spec.has_flexible_micro_batch or self._largest_size < 2 * samples_min:
             return False
         self._pass_limit.halve(self._largest_size)
@@ -418,7 +428,7 @@ class ProgramRunner:
     def _read_own(self, micro_batch: MicroBatch) -> Batch:
         """Read a micro-batch for a trial, whose result is not used."""
         content = self._read(micro_batch)
-        if not isinstance(content, WholeBatch):
+        if not isinstance(content, WholeBatch | SeparateParts):
             return content
         return self._read_positions(micro_batch.epoch, range(micro_batch.start, micro_batch.stop))
 
@@ -488,6 +498,11 @@ class ProgramRunner:
                 f"{fault.problem}",
                 hint="use shorter samples or a smaller model",
             ) from fault
+
+
+def _passes_of(part: range, content: Batch) -> list[Pass]:
+    is_separate = isinstance(content, SeparateParts)
+    return list(starmap(Pass, content.parts)) if is_separate else [Pass(part, content)]
 
 
 def _summarize_error(error: ProgramError) -> str:

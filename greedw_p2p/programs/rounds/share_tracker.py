@@ -33,6 +33,9 @@ class ShareTracker:
         self._compiled_sizes: list[int] = []
         """The first numbers of samples whose pass has caused a compilation."""
 
+        self.joined_samples = spec.joined_samples
+        """The most samples in a pass over two batches; 0 if this machine computes no such pass."""
+
         self._round = -1
         self._current = self._previous = range(0)
         """The share's positions in the latest and the previous round, relative to the round's
@@ -41,9 +44,24 @@ class ShareTracker:
     def split(self, round_number: int, positions: range, size: int) -> list[MicroBatch]:
         """Split a range of positions in a round into micro-batches of at most ``size`` samples.
 
-        A micro-batch has the samples of only one of the program's own batches.
-        ``JobSpec.part_samples`` takes precedence over ``size`` and over the range's ends.
+        A micro-batch has samples of only one of the program's own batches, or up to
+        ``joined_samples`` of two. ``JobSpec.part_samples`` takes precedence over ``size`` and over
+        the range's ends.
         """
+        joined: list[MicroBatch] = []
+        for one in self._within_batches(round_number, positions, size):
+            if joined and self._may_join(joined[-1], one, size):
+                joined[-1] = joined[-1]._replace(stop=one.stop)
+            else:
+                joined.append(one)
+        return joined
+
+    def _may_join(self, first: MicroBatch, second: MicroBatch, size: int) -> bool:
+        if second.stop - first.start > min(self.joined_samples, size):
+            return False
+        return second.start // self._batch_size == first.start // self._batch_size + 1
+
+    def _within_batches(self, round_number: int, positions: range, size: int) -> list[MicroBatch]:
         epoch, parts = self._spec.epoch_of(round_number), [positions]
         if length := self._batch_size:
             starts = range(positions.start - positions.start % length, positions.stop, length)
