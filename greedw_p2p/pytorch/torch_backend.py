@@ -43,7 +43,7 @@ from greedw_p2p.pytorch.model.fixed_draws import DrawRecording, FixedDraws
 from greedw_p2p.pytorch.model.loss_terms import LossTerms
 from greedw_p2p.pytorch.model.perturbation import perturb
 from greedw_p2p.pytorch.model.replicated_slots import is_of_batch_norm, is_statistic
-from greedw_p2p.pytorch.state.embedding_rows import EmbeddingRows
+from greedw_p2p.pytorch.state.embedding_rows import EmbeddingRows, embedding_weights
 from greedw_p2p.pytorch.state.gradient_sums import INITIAL_SCALE
 from greedw_p2p.pytorch.state.model_state import ModelState
 from greedw_p2p.pytorch.state.program_optimizer import OptimizerProbe, ProgramOptimizer
@@ -133,13 +133,25 @@ class TorchBackend:
         for number, slot in enumerate(dry_run.trained):
             hook = partial(self._on_grad_accumulated, number)
             slot.tensor.register_post_accumulate_grad_hook(hook)
-        # One backward pass finds the gradients that are accumulated in several parts.
-        self._backward(self._forward(dry_run.batch, seed)[0], 1.0, None)
+        if self._needs_training_pass():
+            self._backward(self._forward(dry_run.batch, seed)[0], 1.0, None)
         self.state.guard.check()
         rows = EmbeddingRows(dry_run.model, dry_run.trained, self.sums.gradients, len(samples))
         self.untouched_bytes: Final = rows.untouched_bytes
         self.sums.clear()
         del dry_run.batch
+
+    def _needs_training_pass(self) -> bool:
+        """Return whether a pass as in the job can show more than the dry run has.
+
+        It finds the gradients that come in several parts, the used rows of embeddings, and writes
+        that begin with a later call. A script's own checks have already repeated its loss.
+        """
+        dry_run = self._dry_run
+        if self._program.creates_models or self.has_loss_state or compiled_graphs():
+            return True
+        weights = embedding_weights(dry_run.model)
+        return dry_run.has_gradient_parts or any(id(s.tensor) in weights for s in dry_run.trained)
 
     def set_loss_kind(self, kind: LossKind) -> None:
         """Set how the loss is scaled."""

@@ -1,6 +1,8 @@
 """The dry run of a PyTorch model, which classifies tensors as trained, written or constant."""
 
+from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Final
 
@@ -30,6 +32,7 @@ from greedw_p2p.pytorch.tensors import (
     Tensor,
     TensorSlot,
     is_lazy,
+    private_torch,
     slots_of,
     torch,
 )
@@ -97,6 +100,9 @@ class ModelDryRun:
         for tensor in listed:  # the loss's own parameters are not in the model
             tensor.data = tensor.data.to(self.device)
         self._is_from_0_2, self._used_parameters = is_from_0_2, dict[int, Tensor]()
+        self.has_gradient_parts = False
+        """Whether a backward pass has accumulated a parameter's gradient in several parts."""
+
         collect = partial(slots_of, program, self.model, listed)
         initial = collect()
         self._trained_of(initial)
@@ -147,15 +153,29 @@ class ModelDryRun:
             raise LossError(str(error), hint=error.hint) from error
         self.loss.check_gradient(loss)
         after_forward()
-        self.loss.backward(loss)
+        known = [slot.tensor for slot in slots if slot.role is Role.PARAMETER]
+        self._backward(loss, known)
         leaves = {
             id(leaf): leaf for leaf in leaves_of(loss) if isinstance(leaf, torch.nn.Parameter)
         }
-        known = (slot.tensor for slot in slots if slot.role is Role.PARAMETER)
         for tensor in (*known, *self.model.parameters(), *leaves.values()):
             if tensor.grad is not None:
                 self._used_parameters[id(tensor)], tensor.grad = tensor, None
         return float(loss.detach())
+
+    def _backward(self, loss: Tensor, parameters: list[Tensor]) -> None:
+        parts = Counter[int]()
+
+        def count(parameter: Tensor) -> None:
+            parts[id(parameter)] += 1
+
+        with ExitStack() as hooks:
+            with private_torch._C.DisableTorchFunction():  # noqa: SLF001 - this reads no value
+                for one in parameters:
+                    if one.requires_grad and one.is_leaf:
+                        hooks.enter_context(one.register_post_accumulate_grad_hook(count))
+            self.loss.backward(loss)
+        self.has_gradient_parts |= any(number > 1 for number in parts.values())
 
     def _trained_of(self, slots: list[TensorSlot]) -> list[TensorSlot]:
         """Return the trained parameters, in about the order of the backward pass."""

@@ -9,6 +9,13 @@ from greedw_p2p.reduction.layout import ELEMENT_BYTES
 from greedw_p2p.reduction.sparse_chunks import LINE_BYTES
 
 
+def embedding_weights(model: Module) -> set[int]:
+    """Return the ids of a model's embedding tables."""
+    kinds = torch.nn.Embedding, torch.nn.EmbeddingBag
+    layers = (layer for layer in model.modules() if isinstance(layer, kinds))
+    return {id(weight) for layer in layers for weight in layer.parameters(recurse=False)}
+
+
 class EmbeddingRows:
     """The use of a model's embeddings by a few samples."""
 
@@ -19,9 +26,7 @@ class EmbeddingRows:
 
         The gradient also shows other uses of a table, such as a tied output layer.
         """
-        kinds = torch.nn.Embedding, torch.nn.EmbeddingBag
-        layers = (layer for layer in model.modules() if isinstance(layer, kinds))
-        weights = {id(weight) for layer in layers for weight in layer.parameters(recurse=False)}
+        weights = embedding_weights(model)
         self._samples = samples
         self._tables: list[tuple[int, float]] = []
         """Each table's size in bytes, and the fraction of its cache lines without a gradient."""
