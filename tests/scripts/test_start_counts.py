@@ -76,8 +76,8 @@ def test_start_keeps_to_its_budget_of_passes_and_searches(pair, events, start_gr
     assert own == OWN_STEPS
     assert events.count_until(events.end_of(1), "script pass") == 1
     in_script = events.count_until(events.first_share(own, "b"), "script pass") - own
-    assert in_script + events.count_until(events.end_of(own), "a pass") <= 14, events
-    assert events.count_until(events.end_of(own), "b pass") <= 18, events
+    assert in_script + events.count_until(events.end_of(own), "a pass") <= 9, events
+    assert events.count_until(events.end_of(own), "b pass") <= 16, events
     assert [events.count(f"{name} search") for name in ("script", "a", "b")] == [1, 1, 1]
     events.assert_result_of_python("trainer")
 
