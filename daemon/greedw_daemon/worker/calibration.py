@@ -373,6 +373,7 @@ def _time_solo(
 
     def compute_batches() -> None:
         loss = compute_for_timing(replica, None, solo_samples, number, start)
+        replica.begin_share(0, lambda: None, extends=False)  # frees the gradients
         are_usable.append(math.isfinite(loss))
 
     def train_ns() -> int:
