@@ -25,7 +25,6 @@ _KINDS: Final = tuple(
         (rb".{257}ustar", "a tar archive", _UNPACK),
         (rb"7z\xbc\xaf\x27\x1c", "a 7z archive", _UNPACK),
         (rb"Rar!\x1a\x07", "a RAR archive", _UNPACK),
-        (rb"\x28\xb5\x2f\xfd", "compressed with zstd", "unpack it: zstd -d FILE"),
         (rb"\x04\x22\x4d\x18", "compressed with lz4", "unpack it: lz4 -d FILE"),
         (rb"\x1f[\x9d\xa0]", "compressed with compress", "unpack it: gunzip FILE"),
         (rb"PAR1", "a Parquet file", _SAVE_TABLE),

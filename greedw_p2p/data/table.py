@@ -16,8 +16,7 @@ from typing import Final
 from unicodedata import normalize
 
 from greedw_p2p.data.input_files import memory_limit, stored_size
-from greedw_p2p.data.lines import malformed, texts_of
-from greedw_p2p.data.stored_text import Notes, count_lines, memory_error
+from greedw_p2p.data.stored_text import Notes, count_lines, malformed, memory_error, texts_of
 from greedw_p2p.limits import LINE_BYTES_MAX
 
 TAB: Final = "\t"

@@ -4,7 +4,6 @@ Inline metadata (PEP 723) applies alone. Otherwise ``requirements.txt`` and ``py
 apply, and the first takes precedence for a package that both name.
 """
 
-import codecs
 import os
 import re
 from collections import defaultdict
@@ -21,6 +20,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
+from greedw_p2p.data.decoding import decode_line, utf8_of
 from greedw_p2p.data.input_files import read_regular
 from greedw_p2p.data.nested_text import check_requirement, load_toml, nesting_error
 from greedw_p2p.limits import (
@@ -407,9 +407,7 @@ def read_text(path: Path, nbytes_max: int = DECLARATION_BYTES_MAX) -> str:
         content = read_regular(path, nbytes_max)
     except OSError as error:
         raise _read_error(path.name, error.strerror) from error
-    is_utf_16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_utf_16 else "utf-8-sig", errors="replace")
-    return re.sub(r"\r\n?", "\n", text)
+    return decode_line(utf8_of(content)).replace("\r", "\n")
 
 
 def _read_error(name: str, reason: object) -> ProgramError:

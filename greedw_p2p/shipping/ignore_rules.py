@@ -5,13 +5,13 @@ an absolute path names that path, unless the project has it. Files from Windows 
 their encodings and with backslashes between names.
 """
 
-import codecs
 import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from greedw_p2p.data.decoding import decode_line, utf8_of
 from greedw_p2p.data.input_files import read_regular
 from greedw_p2p.limits import IGNORE_FILE_BYTES_MAX, IGNORE_LINES_MAX
 from greedw_p2p.program_errors import ProgramError, format_name
@@ -139,12 +139,11 @@ def _read_error(path: str, error: OSError) -> ProgramError:
 
 
 def _decode(content: bytes) -> str:
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as from PowerShell
-        return content.decode("utf-16", "replace")
+    content = utf8_of(content)
     try:
-        return content.decode("utf-8-sig")
+        return content.decode()
     except UnicodeDecodeError:  # the names on the disk may be in either encoding
-        return f"{os.fsdecode(content)}\n{content.decode('cp1252', 'replace')}"
+        return f"{os.fsdecode(content)}\n{decode_line(content)}"
 
 
 def _absolute_rules(paths: list[str], suffixes: tuple[str, ...]) -> Rules:

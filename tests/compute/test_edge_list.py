@@ -190,17 +190,15 @@ def test_truncated_file_is_detected_from_header(written: Path) -> None:
         read_edge_list(written, weighted=False)
 
 
-def test_truncated_gzip_is_reported_with_last_line(written: Path) -> None:
+def test_truncated_gzip_is_refused(written: Path) -> None:
     lines = "".join(f"{number} {number * 7919 % 9973}\n" for number in range(50_000))
     content = gzip.compress(lines.encode())
     written.write_bytes(content[: len(content) // 2])
-    with pytest.raises(
-        DataSetError, match=r"graph.txt is truncated.*stream fails after line [\d,]+"
-    ):
+    with pytest.raises(DataSetError, match=r"graph.txt is truncated or damaged"):
         read_edge_list(written, weighted=False)
     content = content[:-8] + bytes(8)
     written.write_bytes(content)
-    with pytest.raises(DataSetError, match=r"after line 50,000 .*CRC"):
+    with pytest.raises(DataSetError, match=r"truncated or damaged .*CRC"):
         read_edge_list(written, weighted=False)
 
 

@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.data.lines import lines_of
-from greedw_p2p.data.stored_text import Notes, pieces_of
+from greedw_p2p.data.stored_text import Notes, pieces_of, texts_of
 from greedw_p2p.errors import DataSetError
 
 TEXT = "good\tthe café was quiet\nbad\tthe soup was cold\n"
@@ -24,7 +23,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def lines(file: Path, notes: Notes | None = None) -> list[str]:
-    return [line for _, line in lines_of(file, [] if notes is None else notes)]
+    return "".join(texts_of(file, [] if notes is None else notes)).splitlines()
 
 
 ENCODERS: dict[str, Callable[[str], bytes]] = {
@@ -32,6 +31,8 @@ ENCODERS: dict[str, Callable[[str], bytes]] = {
     "utf-8 with BOM": lambda text: text.encode("utf-8-sig"),
     "utf-16": lambda text: text.encode("utf-16"),
     "utf-16, big-endian": lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
+    "utf-16 without BOM": lambda text: text.encode("utf-16-le"),
+    "utf-16, big-endian without BOM": lambda text: text.encode("utf-16-be"),
     "utf-32": lambda text: text.encode("utf-32"),
     "windows": lambda text: text.replace("\n", "\r\n").encode(),
     "old mac": lambda text: text.replace("\n", "\r").encode(),
@@ -49,20 +50,11 @@ def test_a_text_is_the_same_however_it_is_stored(
     file: Path, encoder: str, piece_bytes: int
 ) -> None:
     file.write_bytes(ENCODERS[encoder](TEXT))
-    notes: Notes = []
-    pieces = list(pieces_of(file, notes, piece_bytes=piece_bytes))
+    pieces = list(pieces_of(file, piece_bytes=piece_bytes))
     assert b"".join(pieces).replace(b"\r\n", b"\n").decode() == TEXT
     assert all(piece.endswith(b"\n") for piece in pieces)
-    assert lines(file) == LINES
+    assert lines(file, notes := []) == LINES
     assert notes == []
-
-
-def test_utf16_without_a_bom_is_read_with_a_note(file: Path) -> None:
-    for encoding in ("utf-16-le", "utf-16-be"):
-        file.write_bytes(TEXT.encode(encoding))
-        notes: Notes = []
-        assert lines(file, notes) == LINES
-        assert notes == ["read as UTF-16, although it has no byte order mark"]
 
 
 def test_windows_1252_is_read_with_a_note_even_if_mixed_with_utf8(file: Path) -> None:
@@ -81,6 +73,17 @@ def test_a_few_undecodable_lines_among_many_are_tolerated(file: Path) -> None:
     assert lines(file)[:2] == LINES
 
 
+def test_name_of_a_file_does_not_select_a_decompressor(tmp_path: Path) -> None:
+    (tmp_path / "texts.gz").write_bytes(TEXT.encode())
+    assert lines(tmp_path / "texts.gz") == LINES
+
+
+def test_truncated_utf16_is_refused(file: Path) -> None:
+    file.write_bytes(TEXT.encode("utf-16")[:-1])
+    with pytest.raises(DataSetError, match=r"texts.tsv is truncated or damaged"):
+        lines(file)
+
+
 @pytest.mark.parametrize(
     ("text", "encoding"),
     [
@@ -88,6 +91,8 @@ def test_a_few_undecodable_lines_among_many_are_tolerated(file: Path) -> None:
         ("good\tle café était fermé", "mac-roman"),
         ("good\tle café était fermé", "cp850"),
         ("dobry\tmoże tak być", "cp1250"),
+        ("καλή\tη σούπα ήταν ζεστή", "cp1253"),
+        ("好\t温暖的汤很好喝", "gbk"),
         ("good\t温かいスープ", "shift-jis"),
     ],
 )
@@ -125,12 +130,10 @@ def test_archives_and_other_non_text_files_are_rejected_with_their_type(file: Pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pack", [gzip.compress, bz2.compress, lzma.compress])
-def test_truncated_compressed_file_is_reported_with_its_last_valid_line(
-    file: Path, pack: Callable[[bytes], bytes]
-) -> None:
+def test_truncated_compressed_file_is_refused(file: Path, pack: Callable[[bytes], bytes]) -> None:
     packed = pack("".join(f"{i}\t{i * 7919 % 9973}\n" for i in range(200_000)).encode())
     file.write_bytes(packed[: len(packed) // 2])
-    with pytest.raises(DataSetError, match=r"texts.tsv is truncated.* after line [1-9][\d,]+ "):
+    with pytest.raises(DataSetError, match=r"texts.tsv is truncated or damaged"):
         lines(file)
 
 

@@ -106,12 +106,12 @@ def test_null_device_is_an_empty_file():
 
 def test_repetitive_archive_is_read_while_it_is_small(monkeypatch):
     Path("edges.gz").write_bytes(gzip.compress(b"1 2\n" * 50_000))
-    assert b"".join(stored_text.pieces_of(Path("edges.gz"), [])) == b"1 2\n" * 50_000
+    assert b"".join(stored_text.pieces_of(Path("edges.gz"))) == b"1 2\n" * 50_000
     monkeypatch.setattr(stored_text, "ANY_EXPANSION_BYTES_MAX", 199_999)
     with pytest.raises(DataSetError, match="expands too much"):
-        list(stored_text.pieces_of(Path("edges.gz"), []))
+        list(stored_text.pieces_of(Path("edges.gz")))
     Path("edges").write_bytes(gzip.decompress(Path("edges.gz").read_bytes()))
-    assert b"".join(stored_text.pieces_of(Path("edges"), [])) == b"1 2\n" * 50_000
+    assert b"".join(stored_text.pieces_of(Path("edges"))) == b"1 2\n" * 50_000
 
 
 @pytest.mark.parametrize("compress", [bytes, gzip.compress])

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.configuration.settings import all_settings
+from greedw_p2p.data.graphs.edge_columns import has_edge_header
 from greedw_p2p.data.graphs.unsupported_formats import is_unsupported_graph
 from greedw_p2p.data.language.columns import (
     HEADER_SEARCH_ROWS,
@@ -42,6 +43,7 @@ class FileKind(StrEnum):
 
 
 _HEAD_BYTES: Final = 64 * KIB
+_HEADER_ROWS: Final = 100
 _TOKEN: Final = re.compile(r"gw\d(?:(?:-[a-z0-9]{4}){2}|(?:[\s>-]*[a-z0-9]){40})", re.IGNORECASE)
 """Matches an invitation token, even a truncated one: if such a file were treated as another kind,
 part of the token would be printed."""
@@ -57,9 +59,6 @@ _ATTRIBUTES: Final = re.compile(r"(?>.*?\S\s++\S)(?>.*?\s\{).*\}")
 """The attribute dictionary that networkx writes after an edge's two nodes."""
 
 _SEPARATOR: Final = re.compile(r"""["'\s,;|]+""")
-_EDGE_COLUMNS: Final = frozenset(
-    {"source", "target", "from", "to", "fromnodeid", "tonodeid", "src", "dst"}
-)
 _TEXT_PREFIXES: Final = ("__label__", "{", "[")
 _IDS: Final = frozenset({"id", "node id", "nodeid", "node"})
 _NAMES: Final = frozenset({"name", "names", "label", "title", "node name", "node label"})
@@ -92,7 +91,7 @@ def kind_of(file: Path) -> FileKind:
     if "ubyte" in file.name:
         return FileKind.IMAGES
     head = b""
-    for piece in pieces_of(file, [], piece_bytes=_HEAD_BYTES):
+    for piece in pieces_of(file, piece_bytes=_HEAD_BYTES):
         head += piece
         if len(head) >= _HEAD_BYTES:
             break
@@ -144,9 +143,9 @@ def _kind_of_lines(text: str) -> FileKind:
     ):
         return FileKind.TEXTS
     rows = [_SEPARATOR.split(_ARROW.sub(" ", line).strip("\"' \t,;|")) for line in lines]
-    first = {cell.casefold() for cell in rows[0]}
     body = rows[1:] or rows
-    if len(first & _EDGE_COLUMNS) > 1 or 2 * sum(map(_is_edge, body)) > len(body):
+    starts = [line[:KIB] for line in lines[:_HEADER_ROWS]]
+    if has_edge_header(starts) or 2 * sum(map(_is_edge, body)) > len(body):
         return FileKind.GRAPH
     if all(map(_ARROW.search, lines)) and _are_mostly_true([len(row) == 2 for row in body]):
         return FileKind.GRAPH

@@ -4,8 +4,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.data.decoding import text_in
 from greedw_p2p.data.input_files import open_stream
-from greedw_p2p.data.lines import text_in
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.invitation import extract_token
 from greedw_p2p.limits import SETTINGS_BYTES_MAX
@@ -31,4 +31,4 @@ def read_token(name: str) -> str:
             f"the token file {name} cannot be read ({error.strerror})",
             exit_code=Exit.WRONG_USAGE,
         ) from error
-    return extract_token(text_in(content, Path(name), [])).strip()
+    return extract_token(text_in(content, name)).strip()

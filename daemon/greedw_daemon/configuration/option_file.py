@@ -7,9 +7,10 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from greedw_p2p.data.decoding import text_in
 from greedw_p2p.data.input_files import open_stream, read_limited
-from greedw_p2p.data.lines import text_in
 from greedw_p2p.data.nested_text import load_toml
+from greedw_p2p.data.paths import path_text
 from greedw_p2p.errors import ConfigError
 from greedw_p2p.limits import SETTINGS_BYTES_MAX
 
@@ -57,7 +58,7 @@ def _text(path: Path) -> str:
             content = read_limited(file, SETTINGS_BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
-    return text_in(content, path, [])
+    return text_in(content, path_text(path))
 
 
 def _advice(name: str, value: object, known: Iterable[str]) -> str:

@@ -70,6 +70,9 @@ _WEIGHT_ENTRY: Final = re.compile(r"""(['"]weight['"]\s*:)\s*[0-9]""")
 _TRAILING_COMMENT: Final = re.compile(r"(?<!\s)\s++(?:#|//).*$")
 _SPACED_NUMBER: Final = re.compile(r"\d{1,3}(?: \d{3})+(?:[.,]\d+)?")
 
+_OTHER_SEPARATOR: Final = re.compile(r"[|→↔]|--|[-=]>|\s:\s")
+"""Rows with these separators would be split at the wrong places, so they are no edges."""
+
 _SHOWN_CHARS: Final = 40
 _HEADER_CHARS: Final = 64
 """More than any known header has. The search for affixes is quadratic in a name's length."""
@@ -218,8 +221,10 @@ def _detect_named_nodes(
     name: str, rows: Sequence[str], comments: Sequence[str]
 ) -> EdgeColumns | None:
     """Return the columns if the rows have two node names each, otherwise None."""
-    for separator in (*SEPARATORS[1:-1], WHITESPACE):
+    for separator in (*SEPARATORS[1:], WHITESPACE):
         body = _strip_header(split_table(rows, separator), comments)
+        if separator == WHITESPACE and all(map(_OTHER_SEPARATOR.search, rows[body.header_rows :])):
+            return None
         table = body.table
         width, _ = Counter(map(len, table.rows)).most_common(1)[0]
         endpoints = [table.column(body.source), table.column(body.target)]
@@ -283,6 +288,16 @@ def _separators(rows: Sequence[str]) -> Sequence[str]:
 
 
 # -- headers and row numbers ---------------------------------------------------------------------
+
+
+def has_edge_header(rows: Sequence[str]) -> bool:
+    """Return whether the reader finds a header that names the source and the target."""
+    for separator in SEPARATORS:
+        _, names = _find_header(split_table(rows, separator).rows)
+        is_prose = separator == WHITESPACE and len(names) > 3  # it goes from here to there
+        if _endpoint_columns(names) is not None and not is_prose:
+            return True
+    return False
 
 
 def _strip_header(table: EdgeTable, comments: Sequence[str]) -> _TableBody:

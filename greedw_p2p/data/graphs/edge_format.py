@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from importlib.resources.abc import Traversable
 from typing import Final
 
+from greedw_p2p.data.decoding import decode_line
 from greedw_p2p.data.graphs import edge_columns, unsupported_formats
 from greedw_p2p.data.graphs.edge_columns import EdgeColumns
 from greedw_p2p.data.graphs.edge_lines import LineLayout
@@ -34,18 +35,7 @@ _MATRIX: Final = re.compile(r"%%MatrixMarket\s+(\w+)\s+(\w+)\s+(\w+)\s+([\w-]+)"
 _ADJACENCY: Final = re.compile(r"^\s*#\s*GMT (?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)\b", re.MULTILINE)
 """A header comment that networkx writes only for adjacency lists."""
 
-_ARROWS: Final = (
-    ("<-->", True),
-    ("<->", True),
-    ("\N{LEFT RIGHT ARROW}", True),
-    ("-->", False),
-    ("->", False),
-    ("=>", False),
-    ("\N{RIGHTWARDS ARROW}", False),
-    ("--", True),
-)
-"""Arrows that may separate two nodes, and whether each denotes an undirected edge."""
-
+_ARROW: Final = re.compile(r"(?<![-<])->")
 _NO_BREAK_SPACES: Final = ("\N{NO-BREAK SPACE}", "\N{NARROW NO-BREAK SPACE}")
 
 
@@ -87,7 +77,7 @@ def detect_file_format(file: Traversable) -> EdgeFormat:
         DataSetError: the file cannot be read or is not an edge list.
     """
     head = b""
-    for piece in pieces_of(file, [], piece_bytes=HEAD_BYTES, line_bytes_max=EDGE_LINE_BYTES_MAX):
+    for piece in pieces_of(file, piece_bytes=HEAD_BYTES, line_bytes_max=EDGE_LINE_BYTES_MAX):
         head += piece
         if len(head) >= HEAD_BYTES:
             break
@@ -103,7 +93,7 @@ def detect_format(name: str, text: bytes) -> EdgeFormat:
     """
     if len(text) > HEAD_BYTES:
         text = text[: max(text.rfind(b"\n", 0, HEAD_BYTES), text.find(b"\n"))]
-    head = _FileHead([decoded(line) for line in text.split(b"\n")])
+    head = _FileHead([decode_line(line) for line in text.split(b"\n")])
     comments = "\n".join(head.comments)
     declared_edges = _EDGE_COUNT_COMMENT.search(comments)
     edge_format = EdgeFormat(declared_edges=int(declared_edges[1]) if declared_edges else 0)
@@ -120,14 +110,6 @@ def detect_format(name: str, text: bytes) -> EdgeFormat:
     edge_format, rows = _without_arrows(edge_format, head.rows)
     columns = edge_columns.detect_columns(name, rows, head.comments)
     return _with_columns(edge_format, columns, head, weights=weights)
-
-
-def decoded(line: bytes) -> str:
-    """Decode a name or a line as UTF-8, falling back to Windows-1252."""
-    try:
-        return line.decode()
-    except UnicodeDecodeError:
-        return line.decode("cp1252", errors="replace")
 
 
 @dataclass(slots=True)
@@ -210,11 +192,8 @@ def _matrix_market_format(
 def _without_arrows(edge_format: EdgeFormat, rows: list[str]) -> tuple[EdgeFormat, list[str]]:
     """Replace arrows between nodes with tabs, and no-break spaces with plain spaces."""
     replacements: list[tuple[str, str]] = []
-    for arrow, is_undirected in _ARROWS:
-        if sum(arrow in row for row in rows) >= max(len(rows) - 1, 1):  # a header may have none
-            replacements.append((arrow, "\t"))
-            edge_format = _undirected(edge_format) if is_undirected else edge_format
-            break
+    if sum(bool(_ARROW.search(row)) for row in rows) >= max(len(rows) - 1, 1):  # except a header
+        replacements.append(("->", "\t"))
     replacements += [
         (space, " ") for space in _NO_BREAK_SPACES if any(space in row for row in rows)
     ]

@@ -15,7 +15,8 @@ from unicodedata import normalize
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.data.graphs.edge_format import HEAD_BYTES, EdgeFormat, decoded, detect_format
+from greedw_p2p.data.decoding import decode_line
+from greedw_p2p.data.graphs.edge_format import HEAD_BYTES, EdgeFormat, detect_format
 from greedw_p2p.data.graphs.edge_lines import EdgeParser, InvalidLineError
 from greedw_p2p.data.input_files import memory_limit, stored_size
 from greedw_p2p.data.paths import path_text
@@ -69,19 +70,18 @@ def read_edge_list(file: Traversable, *, weighted: bool | None) -> EdgeList:
         DataSetError: the file is unreadable, truncated, empty, too large or not an edge list. The
             message names the file and, if applicable, the line.
     """
-    notes: Notes = []
     edges_max = min(EDGES_MAX, memory_limit() // EDGE_MEMORY_BYTES)
     if _EDGES_PER_STORED_BYTE * stored_size(file) > edges_max:
         # Counting is many times as fast as parsing, and needs no memory.
-        for lines in accumulate(map(count_lines, _pieces(file, []))):
+        for lines in accumulate(map(count_lines, _pieces(file))):
             _check_count(file, lines, edges_max)
     reader = _EdgeListReader(file, weighted, edges_max)
-    reader.read_all(_pieces(file, notes))
-    return reader.result(notes)
+    reader.read_all(_pieces(file))
+    return reader.result()
 
 
-def _pieces(file: Traversable, notes: Notes) -> Iterator[bytes]:
-    return pieces_of(file, notes, piece_bytes=PIECE_BYTES, line_bytes_max=EDGE_LINE_BYTES_MAX)
+def _pieces(file: Traversable) -> Iterator[bytes]:
+    return pieces_of(file, piece_bytes=PIECE_BYTES, line_bytes_max=EDGE_LINE_BYTES_MAX)
 
 
 def _check_count(file: Traversable, edges: int, edges_max: int) -> None:
@@ -120,8 +120,9 @@ class _EdgeListReader:
         if not has_format:
             self._parse_head(head)
 
-    def result(self, notes: Notes) -> EdgeList:
+    def result(self) -> EdgeList:
         """Check that the file is neither truncated nor empty, and return its edges."""
+        notes: Notes = []
         endpoints = np.concatenate(self.endpoints) if self.endpoints else np.empty((0, 2), np.int64)
         declared_edges = self.edge_format.declared_edges
         if len(endpoints) < declared_edges:
@@ -203,7 +204,7 @@ class _EdgeListReader:
         try:
             decoded_names = [name.decode() for name in names]
         except UnicodeDecodeError:
-            decoded_names = [decoded(name) for name in names]
+            decoded_names = [decode_line(name) for name in names]
             notes.append("names that are not UTF-8 were read as Windows-1252")
         if quote := self.edge_format.layout.quote:
             decoded_names = [name.replace(2 * quote, quote) for name in decoded_names]

@@ -20,7 +20,7 @@ ID_MAX: Final = 2**63 - 1
 WHITESPACE: Final = ""
 """The separator value that means any run of spaces and tabs."""
 
-SEPARATORS: Final = (WHITESPACE, "\t", ";", ",", "|", ":")
+SEPARATORS: Final = (WHITESPACE, "\t", ";", ",")
 
 Row = list[str]
 

@@ -9,9 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from greedw_p2p.data.language.columns import HEADER_SEARCH_ROWS, is_blank, normalize_column_name
-from greedw_p2p.data.lines import malformed
 from greedw_p2p.data.paths import path_text
-from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.data.stored_text import Notes, malformed
 from greedw_p2p.data.table import ONE_COLUMN, Row, Table
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB

@@ -9,9 +9,8 @@ from typing import Final
 from unicodedata import normalize
 
 from greedw_p2p.data.language.conll import is_conll
-from greedw_p2p.data.lines import malformed
 from greedw_p2p.data.paths import path_text
-from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.data.stored_text import Notes, malformed
 from greedw_p2p.data.table import ONE_COLUMN, TAB, Row, Table
 from greedw_p2p.errors import DataSetError
 

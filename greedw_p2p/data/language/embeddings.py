@@ -18,9 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_p2p.data.language.tokens import FIRST_WORD
-from greedw_p2p.data.lines import malformed
 from greedw_p2p.data.paths import path_of, path_text
-from greedw_p2p.data.stored_text import Notes, pieces_of
+from greedw_p2p.data.stored_text import Notes, malformed, pieces_of
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import KIB, VECTOR_FLOATS_MAX
@@ -60,7 +59,7 @@ def dimension_of(path: str) -> int:
         DataSetError: the file is unreadable or is not a vector file.
     """
     file = path_of(path)
-    head = next(pieces_of(file, []), b"")
+    head = next(pieces_of(file), b"")
     rows = [line.split() for line in head.split(b"\n", _SAMPLE_LINES)[:_SAMPLE_LINES]]
     first = rows[0]
     if _is_header(first) and _BINARY.search(head[: 4 * KIB]):
@@ -166,7 +165,7 @@ class _VectorScan:
     def matches(self) -> Iterator[tuple[int, int, list[bytes]]]:
         """Yield the line number, vocabulary index and values of each vocabulary word found."""
         previous_lines = 0
-        for piece in pieces_of(self._file, self.notes):
+        for piece in pieces_of(self._file):
             lines = piece.replace(b"\t", b" ").removesuffix(b"\n").split(b"\n")
             for number, line in enumerate(lines, previous_lines + 1):
                 word, _, numbers = line.partition(b" ")

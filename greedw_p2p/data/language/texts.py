@@ -30,10 +30,9 @@ from greedw_p2p.data.language.tokens import (
     vocabulary_of,
     words_of,
 )
-from greedw_p2p.data.lines import malformed
 from greedw_p2p.data.paths import path_of, path_text
 from greedw_p2p.data.permutation import epoch_permutation
-from greedw_p2p.data.stored_text import Notes
+from greedw_p2p.data.stored_text import Notes, malformed
 from greedw_p2p.data.table import Table
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import ContentDigest

@@ -40,8 +40,6 @@ def facts(file: Path, text: str, **how: bool) -> GraphSummary:
         lines("{s},{t}"),
         lines("{s}, {t}"),
         lines("{s};{t}\r"),
-        lines("{s}|{t}"),
-        lines("{s}:{t}"),
         lines("{s} -> {t}"),
         lines("{s}->{t}", "from->to\n"),
         lines("'{s}','{t}'"),
@@ -129,7 +127,6 @@ def test_the_embedded_graph_keeps_its_digest() -> None:
         "% sym unweighted\n% 3 4 4\n1 2\n1 3\n4 4\n",
         "%%MatrixMarket matrix coordinate pattern symmetric\n4 4 3\n1 2\n1 3\n4 4\n",
         "Source,Target,Type\n1,2,Undirected\n1,3,Undirected\n4,4,Undirected\n",
-        "1 -- 2\n1 -- 3\n4 -- 4\n",
     ],
 )
 def test_edges_count_in_both_directions_if_the_file_declares_an_undirected_graph(
@@ -277,6 +274,14 @@ def test_file_that_is_not_an_edge_list_is_rejected_with_its_format(
     assert cause in str(error.value)
     assert str(file) in str(error.value)
     assert error.value.hint
+
+
+@pytest.mark.parametrize("separator", ["|", " | ", " : ", " -- ", "-->", " <-> ", " => ", " → "])
+@pytest.mark.parametrize("node", ["{}", "n{}", "New York{}"])
+def test_edges_with_another_separator_are_refused(file: Path, separator: str, node: str) -> None:
+    text = lines(node.format("{s}") + separator + node.format("{t}"))
+    with pytest.raises(DataSetError, match="line 1 is not a valid edge"):
+        facts(file, text)
 
 
 def test_parsing_decisions_are_reported_as_notes(file: Path) -> None:
