@@ -1,4 +1,4 @@
-"""Ends a run's job for its supervisor, which may be of version 0.4.0 or later.
+"""Ends a run's job for its supervisor, which may be older than the installation.
 
 After an upgrade, that process has modules of its own version, which do not fit the current ones.
 This module therefore imports none, and ends the job in a new process.

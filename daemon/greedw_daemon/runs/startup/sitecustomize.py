@@ -5,9 +5,6 @@ import sys
 from importlib import import_module
 from importlib.util import find_spec
 
-_MOVED_HOOKS = {"greedw_cli.scripts.process_hook": "greedw_cli.scripts.script_process.process_hook"}
-"""A running script of version 0.4.0 passes the old name to its children, also after an upgrade."""
-
 
 def _has_this_greedw(directory: str) -> bool:
     spec = find_spec("greedw_daemon")
@@ -24,8 +21,7 @@ def _start() -> None:
     try:
         if "_GREEDW_HOOK" in os.environ and _has_this_greedw(directory):
             import_module("greedw_p2p.shipping.start_variables").fix_hash_seed()
-            hook = os.environ["_GREEDW_HOOK"]
-            import_module(_MOVED_HOOKS.get(hook, hook)).install()
+            import_module(os.environ["_GREEDW_HOOK"]).install()
         if find_spec(__name__) is not None:  # the module that this one hides
             import_module(__name__)
     finally:
