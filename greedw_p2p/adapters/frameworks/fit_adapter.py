@@ -42,7 +42,6 @@ from greedw_p2p.adapters.recipes.recipe import BatchPosition, Recipe
 from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
-from greedw_p2p.adapters.user_process.step_sizes import note_batch
 from greedw_p2p.adapters.values.none_returns import may_return_none
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
@@ -423,7 +422,7 @@ class _FitAdapter:
         ):
             remote_training.diverge("changed the optimizer, the accumulation or the clipping")
         total = remote_training.begin_batch(index)
-        note_batch(remote_training, batch)
+        remote_training.note_batch(batch)
         if total is not None and (name := self._values.missing_monitor(remote_training.values())):
             remote_training.diverge(f"logged the monitored value {name} in only some batches")
         if total is None or not remote_training.is_following:

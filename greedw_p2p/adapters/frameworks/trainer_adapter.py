@@ -33,7 +33,6 @@ from greedw_p2p.adapters.script_code.origins import class_names
 from greedw_p2p.adapters.session import ScriptSession, TrainingRole
 from greedw_p2p.adapters.user_process.model_traversals import OperationCounter, ensure_training_mode
 from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
-from greedw_p2p.adapters.user_process.step_sizes import note_batch
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.program_errors import NeedsRanksError, ProgramError
 from greedw_p2p.programs.program import Batch
@@ -236,7 +235,7 @@ class _TrainerAdapter:
         index = step % settings.steps_per_epoch * settings.accumulate + self._batches_done
         needs_norm = self._values.logs_next_step(settings.steps_per_epoch)
         loss = remote_training.begin_batch(index, needs_norm=needs_norm)
-        note_batch(remote_training, inputs)
+        remote_training.note_batch(inputs)
         batches = settings.batches_in(step)
         if self._scalers and not self._batches_done:
             self.use_own_scalers(are_used=loss is None)

@@ -21,15 +21,6 @@ def size_of(batch: Batch) -> int:
     return 0 if isinstance(size, Unknown) else size
 
 
-def note_batch(training: object, batch: Batch) -> None:
-    """Call ``RemoteTraining.note_batch``, which a running script of version 0.7.0 lacks.
-
-    Such a script imports the current adapter if it imports its framework after an upgrade.
-    """
-    if (note := getattr(training, "note_batch", None)) is not None:
-        note(batch)
-
-
 def read_mean_size(recipe: Recipe, steps: range) -> float:
     """Return the mean size of evenly spaced steps of a range; 0 if they cannot be read."""
     size = attempt(_read_mean_size, recipe, steps)
