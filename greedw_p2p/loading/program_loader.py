@@ -107,7 +107,7 @@ class ProgramLoader:
         if not isinstance(program, AdmittedProgram):
             return
         program.admit(findings.reference, self.host)
-        if findings.platform not in {0, program.platform, program.platform_0_6}:
+        if findings.platform not in {0, program.platform}:
             with leaving_member_out():
                 self._check_platform(spec, findings, program)
         for warning in () if self._is_inspected else program.warnings:

@@ -13,8 +13,6 @@ class AdmittedProgram(Program):
     """A program whose analysis holds for all workers with the same ``platform``."""
 
     platform: int
-    platform_0_6: int
-    """The same platform in a job of version 0.6.0, which keeps the analysis of that version."""
 
     @property
     @abstractmethod

@@ -49,12 +49,12 @@ def admit(
     return Admission(outcomes[0], headroom)
 
 
-def platform_of(recipe: Recipe, directory: Path, *, is_from_0_6: bool = False) -> int:
+def platform_of(recipe: Recipe, directory: Path) -> int:
     """Return a checksum of the device type, the dtypes and the package versions."""
     dtypes = [str(one.dtype) for one in recipe.model.parameters()]
     releases = [str(getattr(sys.modules.get(name), "__version__", "")) for name in _FRAMEWORKS]
-    if not is_from_0_6:  # a local label, such as +cu126, depends on the driver
-        releases = [version.partition("+")[0] for version in releases]
+    # A local label, such as +cu126, depends on the driver.
+    releases = [version.partition("+")[0] for version in releases]
     parts = recipe.device.type, recipe.settings.precision, dtypes, releases, _mismatches(directory)
     return zlib.crc32(repr(parts).encode()) + 1
 

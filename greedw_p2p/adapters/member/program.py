@@ -135,7 +135,6 @@ class ScriptProgram(AdmittedProgram):
         if not (recipe.is_movable and recipe.device.type == "cpu"):
             self.own_device = recipe.device
         self.platform = platform_of(recipe, self.directory)
-        self.platform_0_6 = platform_of(recipe, self.directory, is_from_0_6=True)
         self._admission: Admission | None = None
         self._worker_id = os.getpid()
         self._is_verified = self._is_step = False
