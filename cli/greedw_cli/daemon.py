@@ -5,17 +5,14 @@ from pathlib import Path
 from typing import Annotated, Final
 
 import typer
-from msgspec.structs import replace
 
 from greedw_cli.state_dir_option import STATE_DIR_HELP, parse_state_dir
 from greedw_cli.status_details import NodeDetails
-from greedw_cli.waiting import WaitingClient, version_mismatch_text
+from greedw_cli.waiting import WaitingClient
 from greedw_daemon.configuration.settings import default_state_dir
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
-from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import HealthWarning
 
 StateDir = Annotated[
     Path | None,
@@ -64,13 +61,7 @@ def connect(
 
 def read_status(client: ControlClient, *, shows_gpus: bool = False) -> NodeDetails:
     """Return the daemon's status, extended for display. ``shows_gpus`` makes hosts read them."""
-    status = NodeDetails.of(client.send(calls.GetStatus(shows_gpus)))
-    # A daemon that reports its build adds its own warning when it is outdated. For an older daemon,
-    # this function adds the warning.
-    if status.build:
-        return status
-    warning = HealthWarning("restart", version_mismatch_text(status.version), RESTART_HINT)
-    return replace(status, health_warnings=(*status.health_warnings, warning))
+    return NodeDetails.of(client.send(calls.GetStatus(shows_gpus)))
 
 
 def member_status(client: ControlClient, *, shows_gpus: bool = False) -> NodeDetails:

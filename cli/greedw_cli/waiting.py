@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from importlib.metadata import version
 from typing import Any, Final, NamedTuple
 
 from greedw_cli.console import clear_status, print_stderr, show_status
@@ -14,7 +13,6 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.system.terminal_text import escape_controls
-from greedw_daemon.upgrading.installation import RESTART_HINT
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.node.status import Activity, JobStage
 from greedw_p2p.programs.marked_lines import LineKind, write_marked
@@ -40,15 +38,7 @@ _POLL_TIMEOUT_S: Final = 3.0
 _POLL_S: Final = 0.2
 
 _STARTING: Final = "greedwd is starting"
-_COMPILING: Final = "greedwd is starting and compiling its kernels (first start only)"
 _TRANSFERRING: Final = "the other machines are still receiving the result of the latest job"
-
-
-def version_mismatch_text(daemon_version: str) -> str:
-    """Return a message that the daemon and this command have different versions."""
-    return (
-        f"greedwd runs greedw {daemon_version}, but this command is version {version('greedw-p2p')}"
-    )
 
 
 class WaitReason(NamedTuple):
@@ -141,8 +131,6 @@ class WaitingClient(ControlClient):
 
     _is_ready = False
     _is_submitting = False
-    _is_daemon_outdated = False
-    """Whether the daemon is too old to report which build it runs."""
 
     _wait_reason = _STARTING
     _progress_s = -math.inf
@@ -161,13 +149,6 @@ class WaitingClient(ControlClient):
                 self._wait_until_ready()
             self._is_ready, self._wait_reason = True, call.WAIT_REASON
             self._is_submitting = call.SUBMITS_JOB
-            if self._is_daemon_outdated and call.SUBMITS_JOB:
-                daemon_version = self.send(calls.GetStatus()).version
-                raise DaemonError(
-                    version_mismatch_text(daemon_version),
-                    hint=RESTART_HINT,
-                    exit_code=Exit.INCOMPATIBLE,
-                )
             return super()._exchange(call, arguments)
 
     def _reason(self) -> str | WaitReason:
@@ -223,8 +204,4 @@ class WaitingClient(ControlClient):
         except DaemonError as error:
             if error.exit_code == Exit.NOT_RUNNING:
                 raise
-            if error.exit_code != Exit.INCOMPATIBLE:
-                return ""  # the caller's own call reports the error
-        self._is_daemon_outdated = True
-        # An older daemon lacks the "starting" call. It is ready once it has recorded an event.
-        return "" if poller.send(calls.GetEvents(last=1)).newest else _COMPILING
+            return ""  # the caller's own call reports the error

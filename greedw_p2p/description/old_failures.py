@@ -1,4 +1,4 @@
-"""Reads the failures of earlier releases, which stored or sent only text.
+"""Reads the failures of earlier releases, which stored only text.
 
 No other module may parse a message of greedw. The patterns match the messages of those releases,
 and must not follow later changes of the wording.
@@ -28,9 +28,3 @@ def diagnose_old_reason(reason: str) -> Diagnosis:
         if found := re.search(pattern, reason):
             return Diagnosis(cause, found[1])
     return NO_DIAGNOSIS
-
-
-def version_in_old_refusal(text: str) -> int | None:
-    """Return the protocol version of a peer that predates ``VersionRefused``, if it names one."""
-    found = re.search(r"it speaks version (\d{1,5}) of the protocol", text)
-    return None if found is None else int(found[1])

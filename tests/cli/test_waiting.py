@@ -61,25 +61,14 @@ def messages(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return lines
 
 
-@pytest.mark.parametrize("reports_startup", [True, False], ids=["current daemon", "older daemon"])
 def test_command_waits_for_a_compiling_daemon_and_reports_it(
-    reports_startup: bool, messages: list[str], tmp_path: Path
+    messages: list[str], tmp_path: Path
 ) -> None:
     def answer(name: str, _arguments: dict[str, Any]) -> dict[str, Any]:
         is_ready = any("its kernels (first start only)" in line for line in messages)
-        if name == "starting" and not reports_startup:
-            raise DaemonError("the daemon knows no such call", exit_code=Exit.INCOMPATIBLE)
         if name == "starting":
             return {
                 "text": "" if is_ready else "greedwd is compiling its kernels (first start only)"
-            }
-        if name == "events":
-            return {
-                "feed": "",
-                "newest": int(is_ready),
-                "dropped": 0,
-                "restarted": False,
-                "events": [],
             }
         assert is_ready, "the call was made before the daemon was ready and could time out"
         return {"called": name}

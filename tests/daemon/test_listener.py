@@ -157,7 +157,7 @@ def test_refused_peer_receives_the_reason_even_if_it_sent_more_data(after_hello:
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize("version", [15, PROTOCOL_VERSION + 1], ids=["as-text", "as-field"])
+@pytest.mark.parametrize("version", [PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1])
 def test_peer_of_another_version_is_refused_before_anything_else(version: int) -> None:
     async def scenario(admission: FakeAdmission, address: Address) -> None:
         other = Hello(version, Channel.CONTROL, ClusterId("e" * 32), MEMBER, 0, b"process1")

@@ -23,7 +23,7 @@ def current_runs(client: ControlClient) -> NodeDetails:
     try:
         client.send(calls.RefreshRuns())
     except DaemonError as error:
-        if error.exit_code != Exit.INCOMPATIBLE:  # an older daemon, or one without a cluster
+        if error.exit_code != Exit.INCOMPATIBLE:  # the node has no cluster
             raise
     return read_status(client)
 

@@ -17,7 +17,7 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SetInterpreter
 from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
-from greedw_p2p.errors import DaemonError, DataSetError, Exit
+from greedw_p2p.errors import DaemonError, DataSetError
 from greedw_p2p.program_errors import base_interpreter, format_names, install_command
 from greedw_p2p.shipping.command_imports import CommandImports, own_search_path
 from greedw_p2p.shipping.declared_requirements import (
@@ -107,12 +107,4 @@ def _missing_or_old(requirements: Iterable[Requirement]) -> Iterator[Requirement
 def send_interpreter(client: ControlClient, digest: str, python: str) -> None:
     """Have this machine's workers run an uploaded program with an interpreter."""
     base = os.path.abspath(base_interpreter(python))  # a job environment may be evicted
-    try:
-        client.send(SetInterpreter(digest, os.fsencode(base)))
-    except DaemonError as error:
-        if error.exit_code != Exit.INCOMPATIBLE:
-            raise
-        print_stderr(
-            "warning: greedwd is older than this command, and trains in its own environment. "
-            "Install this version there, and run: greedw upgrade"
-        )
+    client.send(SetInterpreter(digest, os.fsencode(base)))

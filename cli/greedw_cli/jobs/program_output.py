@@ -7,7 +7,7 @@ from greedw_cli import formatting
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.system.terminal_text import plain
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import DaemonError
 
 _DRAIN_TIMEOUT_S: Final = 2.0
 """Time to wait for the last lines of a program that has ended."""
@@ -22,7 +22,6 @@ class ProgramOutput:
         self._client = client
         self._job_id = job_id
         self._last_line_number = 0
-        self._is_supported = True
 
     def read_new(self) -> list[str]:
         """Return the lines printed since the previous call."""
@@ -40,14 +39,9 @@ class ProgramOutput:
 
     def _fetch(self) -> tuple[list[str], bool]:
         """Return new lines, and whether the output has ended."""
-        if not self._is_supported:
-            return [], True
         try:
             page = self._client.send(calls.GetOutput(self._job_id, self._last_line_number))
-        except DaemonError as error:
-            # A daemon started before an upgrade may lack this call. Any other error is reported by
-            # the next status call.
-            self._is_supported = error.exit_code != Exit.INCOMPATIBLE
+        except DaemonError:  # the next status call reports it
             return [], True
         self._last_line_number = page.newest
         gap = [f"({formatting.plural(page.dropped, 'older line')} omitted)"] if page.dropped else []

@@ -29,20 +29,13 @@ _TRACE_TIMEOUT_S: Final = 3600.0
 
 _WORKER: Final = "worker"
 _SUMS: Final = "sums"
-_WORKER_ACTIVITIES: Final = {
-    SpanKind.COMPUTE,
-    SpanKind.COMPUTE_SPECULATIVE,
-    SpanKind.COMPUTE_DISCARDED,
-    SpanKind.APPLY,
-}
+_WORKER_ACTIVITIES: Final = {SpanKind.COMPUTE, SpanKind.APPLY}
 _RECEIVE_OF_SEND: Final = {
     SpanKind.SEND_SUM: SpanKind.RECEIVE_SUM,
     SpanKind.SEND_RESULT: SpanKind.RECEIVE_RESULT,
 }
 _SPAN_NAMES: Final = {
     SpanKind.COMPUTE: "compute",
-    SpanKind.COMPUTE_SPECULATIVE: "compute early",
-    SpanKind.COMPUTE_DISCARDED: "compute in vain",
     SpanKind.APPLY: "apply",
     SpanKind.SUM: "sum",
     SpanKind.RECEIVE_SUM: "receive sum",
@@ -123,7 +116,7 @@ def summary(nodes: Sequence[NodeTrace]) -> dict[str, Any]:
     for name, span in ((node.node, span) for node in nodes for span in node.spans):
         if span.kind is SpanKind.ROUND:
             starts[span.entry] = min(starts.get(span.entry, span.start_us), span.start_us)
-        elif span.kind in {SpanKind.COMPUTE, SpanKind.COMPUTE_SPECULATIVE}:
+        elif span.kind is SpanKind.COMPUTE:
             end_us = span.start_us + span.length_us
             compute_end_us[span.entry] = max(compute_end_us.get(span.entry, 0), end_us)
             compute_us[span.entry, name] += span.length_us

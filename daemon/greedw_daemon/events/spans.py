@@ -35,9 +35,6 @@ class SpanKind(IntEnum):
     RECEIVE_SUM = 7
     """From the first to the last byte of a chunk received from ``peer``."""
     RECEIVE_RESULT = 8
-    COMPUTE_SPECULATIVE = 9
-    COMPUTE_DISCARDED = 10
-    """These two are reserved: commands also read the traces of daemons up to release 0.4.0."""
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):

@@ -16,7 +16,6 @@ from typing import Any, Final, cast
 from greedw_daemon.emulation.transport import with_emulated_link
 from greedw_daemon.network.addresses import is_loopback
 from greedw_p2p.config import Address
-from greedw_p2p.description.old_failures import version_in_old_refusal
 from greedw_p2p.errors import HandshakeError, PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.wire.codec import HANDSHAKE_LIMITS, decode, encode
@@ -47,9 +46,6 @@ _TLS_REASONS: Final = {
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it has no certificate, and no invitation is open here",
 }
 """Human-readable messages for OpenSSL reason codes."""
-
-_VERSION_REFUSED_SINCE: Final = 16
-"""The first protocol version that has the message ``VersionRefused``."""
 
 Dial = Callable[[Address], Awaitable["HandshakeStream"]]
 
@@ -347,13 +343,12 @@ async def greet(
 
 def version_refusal(hello: Hello, own_version: int) -> Refused | VersionRefused:
     """Return the answer to a Hello of another protocol version, in a form that its sender reads."""
-    if hello.version < _VERSION_REFUSED_SINCE or hello.channel is Channel.JOIN:
+    if hello.channel is Channel.JOIN:
         return Refused(RefusalCode.VERSION, _version_reason(own_version, hello.version))
     return VersionRefused(own_version)
 
 
 def _version_reason(refusing: int, refused: int) -> str:
-    # Earlier releases read the version from these words, so they must not change.
     speaks = f"it speaks version {refusing} of the protocol, you speak {refused}"
     if refused < refusing:
         return f"{speaks}: upgrade greedw on your machine to the version of this one"
@@ -365,8 +360,6 @@ def _parse_welcome(frame: Frame, hello: Hello) -> Welcome:
     if isinstance(answer, VersionRefused):
         raise VersionRefusedError(answer.version, hello.version)
     if isinstance(answer, Refused):
-        if answer.code is RefusalCode.VERSION and (old := version_in_old_refusal(answer.reason)):
-            raise VersionRefusedError(old, hello.version)
         raise RefusedError(answer.code, answer.reason)
     assert isinstance(answer, Welcome)
     return answer
