@@ -340,9 +340,6 @@ class JobStatus(msgspec.Struct, frozen=True):
     position: int | None = None
     """The job's position in the queue, from 1 for the next job to start; None if it has none."""
 
-    efficiency: dict[str, float | bool] | None = None
-    """A released JSON key. Only daemons up to release 0.4.0 give it a value."""
-
     waits_for: str = ""
     """The resource that a running job is waiting for, such as "disk space on desk and shed"."""
 

@@ -61,15 +61,12 @@ def test_choice_has_the_released_json_keys():
     found = to_builtins(describe_choice(chosen, spec, {chosen.fastest: "desk"}))
     assert found.keys() >= {
         "best", "steps", "sending_ms", "step_ms", "takes_ms", "fastest", "round_ms",
-        "samples_factor", "is_noise_measured", "reduction", "overlap_steps", "speedup", "obstacle",
-        "fallback_noise",
+        "reduction", "speedup", "obstacle",
     }  # fmt: skip
     assert found["takes_ms"].keys() == {"local", "together", "alone"}
     assert (found["best"], found["reduction"], found["fastest"]) == ("local", "int8", "desk")
     assert (found["step_ms"], found["takes_ms"]["alone"]) == (400, 300)
     assert found["takes_ms"]["local"] == pytest.approx(found["round_ms"] / found["steps"])
-    constants = "samples_factor", "is_noise_measured", "overlap_steps", "fallback_noise"
-    assert [found[key] for key in constants] == [1, False, 0, 0]
 
 
 def test_recommendation_is_the_speedup_that_fastest_would_announce():

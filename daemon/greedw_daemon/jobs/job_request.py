@@ -118,10 +118,6 @@ class JobRequest(JobOptions, frozen=True):
     members: Annotated[int, msgspec.Meta(ge=1, le=MEMBERS_MAX)] = 1
     """Number of participants. Set by the daemon for local SGD."""
 
-    overlap_steps: int = 0
-    fallback_noise: int = 0
-    """These two are ignored. Commands up to release 0.4.0 may send them."""
-
     named: Annotated[tuple[NodeIdField, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
     """The value of ``JobSpec.named_nodes``."""
 

@@ -18,9 +18,6 @@ RECOMMENDED_SPEEDUP_MIN: Final = 1.2
 class ModeChoice(msgspec.Struct, frozen=True):
     """The execution mode chosen for a job, and the estimates behind the choice.
 
-    ``samples_factor``, ``is_noise_measured``, ``overlap_steps`` and ``fallback_noise`` are released
-    JSON keys that always have their defaults.
-
     Attributes:
         best: the chosen mode.
         steps: the local steps per member and round that local SGD would use.
@@ -43,13 +40,9 @@ class ModeChoice(msgspec.Struct, frozen=True):
     takes_ms: dict[ModeName, float]
     fastest: str
     round_ms: float = 0.0
-    samples_factor: float = 1.0
-    is_noise_measured: bool = False
     reduction: Reduction = Reduction.FLOAT32
-    overlap_steps: int = 0
     speedup: float = 1.0
     obstacle: str = ""
-    fallback_noise: int = 0
     is_forecast: bool = False
     rank: int = 0
 

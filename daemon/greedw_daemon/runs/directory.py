@@ -286,9 +286,6 @@ class RunDirectory:
                     hint=f"as its user, end the process whose command line has {self.path}",
                 )
             time.sleep(_POLL_S)
-        if process:  # a supervisor of 0.7.0 may have left processes behind
-            with contextlib.suppress(OSError):
-                os.killpg(process, signal.SIGTERM)
 
     def _try_lock(self, mode: int) -> int | None:
         descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -40,7 +40,6 @@ def test_job_in_a_fallback_finishes_on_all_members(monkeypatch: pytest.MonkeyPat
     assert ledger.job.local_progress == FALLEN_BACK
     cluster.run_until(lambda: cluster.job_state(0) == "finished", within_us=10**8)
     assert audit_of(cluster).complete
-    assert cluster.jobs(0)[-1].efficiency is None
 
 
 def test_stored_view_of_a_fallback_keeps_its_speeds_and_shares_the_round() -> None:
