@@ -35,9 +35,6 @@ import stat
 from pathlib import Path
 from typing import Final, Self
 
-from msgspec.msgpack import encode
-from msgspec.structs import astuple
-
 from greedw_daemon.cluster.state_files import read_file, write_file
 from greedw_daemon.store.entries import project_copy_entry
 from greedw_daemon.store.project_copies import ProjectCopy, scan
@@ -53,7 +50,7 @@ from greedw_daemon.whole_runs.path_lists import (
 )
 from greedw_p2p.errors import MalformedMessageError, StateDirError
 from greedw_p2p.ids import short
-from greedw_p2p.record import RecordT, pack, unpack
+from greedw_p2p.record import RecordT, unpack
 from greedw_p2p.shipping import bundle
 from greedw_p2p.whole_runs.host import HostQueue
 from greedw_p2p.whole_runs.records import AttemptId, AttemptOutcome, StoredBytes, Submission
@@ -256,21 +253,6 @@ def sent_pin_owner(run: str) -> str:
 def sent_run_ids(state_dir: Path) -> list[str]:
     """Return the runs that this node has submitted."""
     return sorted(path.parent.name for path in (state_dir / SENT).glob("*/record"))
-
-
-def packed_sent_run(run: SentRun) -> bytes:
-    """Return a run's record.
-
-    A command of release 0.7.0 may still follow its run, and refuses further fields. Such a run has
-    no ``script``, and its other new fields serve only displays and placement.
-    """
-    if run.script or run.order.submission.is_shared or run.order.only_results:
-        return pack(run)
-    order = astuple(run.order)
-    outcome = run.outcome and astuple(run.outcome)[:5]
-    fields = astuple(run)
-    submission = astuple(run.order.submission)[:5]
-    return encode([(order[0], submission, *order[2:5]), *fields[1:8], outcome, *fields[9:11]])
 
 
 def read_sent_run(state_dir: Path, run: str) -> SentRun | None:

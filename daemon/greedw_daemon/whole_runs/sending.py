@@ -28,7 +28,6 @@ from greedw_daemon.whole_runs.context import RetriedWork, WholeRunContext, Work,
 from greedw_daemon.whole_runs.delivery_records import read_missing
 from greedw_daemon.whole_runs.directories import (
     SentFiles,
-    packed_sent_run,
     read_command,
     read_sent_run,
     read_submission,
@@ -299,7 +298,7 @@ class RunSender:
             remove_tree(self._files(before).files)
         path = sent_record_path(state_dir, run.id)
         make_parents(path.parent)
-        Reserve(state_dir).write_file(path, packed_sent_run(run))
+        Reserve(state_dir).write_file(path, pack(run))
         if run.is_finished:
             store.release(sent_pin_owner(run.id))
         else:
