@@ -35,6 +35,9 @@ def utf8_pieces(
     encoding = json.detect_encoding(head)  # knows the Unicode encodings, also without their marks
     start = head.decode(encoding, "ignore")
     newline = None if "\r" in start and "\n" not in start else "\n"
+    if encoding == "utf-8" and newline:  # twice as fast for large files of vectors
+        yield from iter(lambda: stream.read(piece_chars), b"")
+        return
     if encoding.startswith("utf-8"):
         errors = "surrogateescape"
     with io.TextIOWrapper(stream, encoding, errors, newline) as text:
