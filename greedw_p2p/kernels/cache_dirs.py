@@ -16,6 +16,7 @@ SUFFIX: Final = ".nbc"
 _FALLBACK_DIR_VARIABLE: Final = "GREEDW_KERNEL_DIR"
 """Internal environment variable that passes the fallback directory to child processes."""
 
+_IN_SITE_PACKAGES: Final = Path("__pycache__", "greedw-kernels")
 _PACKAGE_DIR: Final = Path(__file__).parent
 _TRUSTED_OWNERS: Final = frozenset({os.geteuid(), 0, _PACKAGE_DIR.stat().st_uid})
 """Users whose cached code this process may run: the current user, root, and the user who installed
@@ -43,7 +44,7 @@ def cache_directories() -> list[Path]:
     """Return the cache directories in search order; new files go to the first writable one."""
     configured, fallback = os.environ.get("NUMBA_CACHE_DIR"), os.environ.get(_FALLBACK_DIR_VARIABLE)
     usual = (
-        [Path(configured)] if configured else [_installation_directory(), *_user_cache_directory()]
+        [Path(configured)] if configured else [_installation_directory(), *user_cache_directory()]
     )
     return [*usual, Path(fallback)] if fallback else usual
 
@@ -91,6 +92,13 @@ def write(path: Path, content: bytes) -> None:
         raise
 
 
+def share_with(site_packages: Path) -> None:
+    """Let a copy of this installation use its kernels."""
+    link = site_packages / _IN_SITE_PACKAGES
+    link.parent.mkdir()
+    link.symlink_to(_installation_directory())
+
+
 def _installation_directory() -> Path:
     """Return the cache that belongs to this installation or source tree.
 
@@ -99,11 +107,11 @@ def _installation_directory() -> Path:
     """
     root = _PACKAGE_DIR.parents[1]
     if root.name in {"site-packages", "dist-packages"}:
-        return root / "__pycache__" / "greedw-kernels"
+        return root / _IN_SITE_PACKAGES
     return _PACKAGE_DIR / "__pycache__"
 
 
-def _user_cache_directory() -> list[Path]:
+def user_cache_directory() -> list[Path]:
     """Return the user's cache directory in a list, which is empty if there is no home."""
     with suppress(RuntimeError):  # raised for a user with no passwd entry and no HOME
         found = platformdirs.user_cache_path("greedw")

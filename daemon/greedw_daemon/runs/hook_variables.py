@@ -13,10 +13,9 @@ from functools import wraps
 from pathlib import Path
 from typing import Any, Final
 
+from greedw_daemon import runs
 from greedw_p2p import patches
 from greedw_p2p.program_errors import BASE_FILE
-
-_STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().with_name("startup"))
 
 EXECUTION_VARIABLE: Final = "_GREEDW_EXECUTION"
 _HOOK: Final = "_GREEDW_HOOK"
@@ -54,7 +53,7 @@ def path_with_wrappers(
     for name, script in {**programs, "python": [], "python3": []}.items():
         source = _WRAPPER.format(
             name=shlex.quote(name),
-            startup=shlex.quote(_STARTUP_DIRECTORY),
+            startup=shlex.quote(_startup_directory()),
             wrappers=shlex.quote(str(wrappers)),
             base=shlex.quote(os.path.dirname(base)),
             own=shlex.join([sys.executable, *script]),
@@ -70,7 +69,7 @@ def with_hook(
 ) -> dict[str, str]:
     """Return an environment in which a Python process takes part in an execution."""
     found = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}
-    entries = filter(None, [_STARTUP_DIRECTORY, found.get(_SEARCH_PATH)])
+    entries = filter(None, [_startup_directory(), found.get(_SEARCH_PATH)])
     return found | {
         EXECUTION_VARIABLE: str(execution),
         _HOOK: hook,
@@ -81,7 +80,7 @@ def with_hook(
 def take_execution() -> Path | None:
     """Remove the variables from this process, and return the directory that they name."""
     entries = os.environ.pop(_SEARCH_PATH, "").split(os.pathsep)
-    if own := [entry for entry in entries if entry != _STARTUP_DIRECTORY]:
+    if own := [entry for entry in entries if entry != _startup_directory()]:
         os.environ[_SEARCH_PATH] = os.pathsep.join(own)
     os.environ.pop(_HOOK, None)
     return Path(path) if (path := os.environ.pop(EXECUTION_VARIABLE, "")) else None
@@ -116,3 +115,8 @@ def pass_to_children(execution: Path, hook: str = _SCRIPT_HOOK) -> None:
         (os, "posix_spawnp", 2),
     ):
         patches.replace(owner, name, adding_variables(getattr(owner, name), position))
+
+
+def _startup_directory() -> str:
+    """Return the directory of ``sitecustomize``, in the run's stored build if it has one."""
+    return os.path.abspath(os.path.join(runs.__path__[0], "startup"))

@@ -10,6 +10,7 @@ import contextlib
 import hashlib
 import os
 import time
+from collections.abc import Sequence
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
@@ -37,8 +38,8 @@ class Installation:
 
     def __init__(self) -> None:
         """Record the installed build, which right after startup is the running build."""
-        self._package_dirs = _package_dirs()
-        self._stamp = _stamp(self._package_dirs)
+        self._package_dirs = package_dirs()
+        self._stamp = stamp_of(self._package_dirs)
         self._is_changed = False
         self._cached_until_s = 0.0
         self.running: Final = installed_build()
@@ -48,7 +49,7 @@ class Installation:
         """Return whether the installed code differs from the running code; takes milliseconds."""
         self._cached_until_s = time.monotonic() + _CACHE_S
         try:
-            stamp = _stamp(self._package_dirs)
+            stamp = stamp_of(self._package_dirs)
             if stamp != self._stamp:
                 self._is_changed = installed_build() != self.running
                 self._stamp = stamp
@@ -94,11 +95,12 @@ def installation_of_process() -> Installation:
 
 def installed_build() -> str:
     """Return the version and digest of the currently installed code."""
-    return f"{_version()} ({_digest(_package_dirs())})"
+    return f"{_version()} ({_digest(package_dirs())})"
 
 
-def _package_dirs() -> tuple[Path, ...]:
-    return tuple(filter(None, map(_package_dir, _PACKAGES)))
+def package_dirs(packages: Sequence[str] = _PACKAGES) -> tuple[Path, ...]:
+    """Return the directories from which packages are imported."""
+    return tuple(filter(None, map(_package_dir, packages)))
 
 
 def _version() -> str:
@@ -113,7 +115,7 @@ def _package_dir(package: str) -> Path | None:
     return None if spec is None or spec.origin is None else Path(spec.origin).parent
 
 
-def _files(directories: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
+def _files(directories: Sequence[Path]) -> list[tuple[str, os.DirEntry[str]]]:
     """Return the packages' source files with their relative paths, sorted by path."""
     files: list[tuple[str, os.DirEntry[str]]] = []
     pending_directories = [(directory.name, str(directory)) for directory in directories]
@@ -131,7 +133,7 @@ def _files(directories: tuple[Path, ...]) -> list[tuple[str, os.DirEntry[str]]]:
     return sorted(files, key=lambda item: item[0])
 
 
-def _stamp(directories: tuple[Path, ...]) -> int:
+def stamp_of(directories: Sequence[Path]) -> int:
     """Return a hash of file metadata, which changes when a file is replaced."""
     hasher = hashlib.blake2b(digest_size=8)
     for name, entry in _files(directories):

@@ -1,5 +1,6 @@
 """Runs daemons from a copy of the code that imitates the next release."""
 
+import shutil
 from pathlib import Path
 
 import greedw_cli
@@ -19,6 +20,13 @@ def run_from(cluster, code, kernels):
     environment = {"PYTHONPATH": str(code), "NUMBA_CACHE_DIR": str(kernels)}
     for daemon in cluster.daemons.values():
         daemon.environment.update(environment)
+
+
+def install_copy(place):
+    """Copy the code under test into a directory, and return that."""
+    for package in PACKAGES:
+        shutil.copytree(package, place / package.name, ignore=shutil.ignore_patterns("*.nb?"))
+    return place
 
 
 def install_next(place):

@@ -43,6 +43,7 @@ from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.hook_variables import path_with_wrappers, with_hook
 from greedw_daemon.runs.record import RunRecord
+from greedw_daemon.runs.stored_build import use_stored_build
 from greedw_daemon.runs.tracer_pipe import end_tracing
 from greedw_daemon.store.entries import PACKED
 from greedw_daemon.system.cgroup_limits import processors
@@ -318,4 +319,5 @@ def _supervise(directory: RunDirectory, *, is_forced: bool = False) -> int:
 
 
 if __name__ == "__main__":
+    use_stored_build()
     sys.exit(_supervise(RunDirectory(Path(sys.argv[1]))))
