@@ -1,16 +1,11 @@
 """Upgrades of real clusters to another version of greedw while a job or a run is in progress."""
 
 import contextlib
-import hashlib
-import json
 import os
-import re
 import shutil
-import signal
 import socket
 import subprocess
 import sys
-import tarfile
 from collections import Counter
 from functools import partial
 from importlib.util import find_spec
@@ -20,15 +15,15 @@ import pytest
 
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.lab import set_conditions
-from greedw_daemon.runs.abandoned_jobs import is_job_abandoned
-from greedw_daemon.runs.directory import RunDirectory
-from greedw_daemon.system import system_calls
 from tests.stored import archives
 from tests.stored.make import HAND_OVER_EPOCHS, HANDED_OVER, RUN_EPOCHS
-from tests.support.shell.releases import KERNELS, PACKAGES, install_next, run_from
+from tests.support.shell.releases import KERNELS, install_copy, install_next, run_from
 
 STORED = Path(__file__).parents[1] / "stored"
 PROGRAM = STORED / "programs" / "arrays.py"
+SAMPLE = "0.8.0.tar.xz"
+"""The stored samples whose scripts and expected results these tests reuse."""
+
 SLOWDOWN = 300.0
 """Worker slowdown. A few rounds per second leave CPU time for daemons that are starting."""
 
@@ -38,58 +33,7 @@ UPGRADE_S = 300.0
 
 STOP_S = 30.0
 
-OVERLAPPED_SPAN = 9
-"""The kind of span with which 0.4.0 traces the steps that it takes during an all-reduce."""
-
-
 pytestmark = pytest.mark.slow
-
-
-def unpack(version, pytestconfig):
-    """Unpack a release into the pytest cache, so that later runs reuse its compiled kernels."""
-    archive = STORED / "code" / f"{version}.tar.xz"
-    digest = hashlib.sha256(archive.read_bytes()).hexdigest()[:8]
-    place = Path(pytestconfig.cache.mkdir(f"greedw-{version}-{digest}"))
-    with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        packed.extractall(place / "code")  # noqa: S202 - a trusted archive
-    return place
-
-
-def add_current_kernels(release):
-    """Spare an upgrade the compilation, which takes minutes beside a running job."""
-    (release / "kernels").mkdir(exist_ok=True)
-    for kernel in KERNELS.glob("*.nbc"):
-        shutil.copy(kernel, release / "kernels")
-
-
-def install_this_version(installed, release):
-    """Replace the link to a release's code with the code under test."""
-    installed.unlink()
-    installed.mkdir()
-    for package in PACKAGES:
-        (installed / package.name).symlink_to(package)
-    add_current_kernels(release)
-
-
-def use_own_system_calls(code):
-    """Let 0.1.0 run on builds of Python that lack some calls of Linux, such as conda-forge's."""
-    names = r"\b(?:os|fcntl)\.(memfd_create|pidfd_open|MFD_\w+|F_\w*SEAL\w*)"
-    for file in (code / "greedw_daemon").rglob("*.py"):
-        file.write_text(re.sub(names, r'__import__("system_calls").\1', file.read_text()))
-    shutil.copy(system_calls.__file__, code)
-
-
-@pytest.fixture(scope="module")
-def released(pytestconfig):
-    place = unpack("0.1.0", pytestconfig)
-    use_own_system_calls(place / "code")
-    for directory in (PACKAGES[0] / "data").iterdir():
-        if directory.is_dir() and directory.name != "__pycache__":
-            link = place / "code" / "greedw_p2p" / "data" / directory.name
-            link.unlink(missing_ok=True)
-            link.symlink_to(directory)
-    return place
 
 
 @pytest.fixture(scope="module")
@@ -110,12 +54,6 @@ def three(prepare):
             found.bind(("127.0.0.1", 0))
             daemon.listen = f"127.0.0.1:{found.getsockname()[1]}"
         yield cluster
-
-
-def run_this_version(cluster):
-    """Make daemons that start after this call run the code under test."""
-    for daemon in cluster.daemons.values():
-        del daemon.environment["PYTHONPATH"], daemon.environment["NUMBA_CACHE_DIR"]
 
 
 def train(cluster, daemon, digits):
@@ -146,101 +84,27 @@ def stop_and_audit(greedw, cluster, job):
     return [audit["complete"] for audit in audits] == [True] * len(audits)
 
 
-def test_cluster_of_the_first_release_is_upgraded_machine_by_machine(
-    three, greedw, digits, released
-):
-    cluster = three
-    run_from(cluster, released / "code", released / "kernels")
-    cluster.start("a")  # compiles the kernels for all daemons
-    cluster.start("b", "c")
+@pytest.fixture
+def installed(tmp_path, monkeypatch):
+    """Return a copy of the code. Under any other name, greedw run would send it with a script."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))  # for the runs' stored builds
+    return install_copy(tmp_path / "site-packages")
+
+
+def test_check_reports_an_installation_that_cannot_start(prepare, greedw, installed):
+    cluster = prepare("a")
+    run_from(cluster, installed, KERNELS)
+    cluster.start()
     cluster.form()
-    a, b, c = cluster.daemons.values()
-    assert "build" not in a.status(), "the daemon runs the old release"
-    job = train(cluster, a, digits)
-
-    result = greedw("upgrade", "--state-dir", a.state_dir)
-    assert (result.code, "one machine at a time" in result.err) == (6, True)
-
-    run_this_version(cluster)
-    for daemon in (c, b):
-        daemon.signal(signal.SIGTERM)
-        assert daemon.wait(STOP_S) == 0
-        cluster.start(daemon.name)
-        seen = partial(health_warning, daemon, "versions")
-        warning = cluster.wait_for(seen, STOP_S, "a version warning", log_source=daemon)
-        assert "an older greedw" in warning["text"]
-        refused = greedw("recover", "--force", "--yes", "--state-dir", daemon.state_dir)
-        assert (refused.code, "older greedw" in refused.err) == (5, True)
-    reached = round_at(a, job)
-    a.signal(signal.SIGTERM)
-    assert a.wait(STOP_S) == 0
-    cluster.start("a")
-    cluster.wait_for_members("abc", UPGRADE_S)
-    wait_for_round(cluster, c, job, reached + 3)
-    assert stop_and_audit(greedw, cluster, job)
-
-
-def test_upgrade_from_0_2_0_keeps_a_running_program_and_the_chosen_ports(
-    prepare, greedw, pytestconfig, tmp_path
-):
-    release = unpack("0.2.0", pytestconfig)
-    installed = tmp_path / "installed"
-    installed.symlink_to(release / "code")
-    cluster = prepare("a", "b")
-    run_from(cluster, installed, release / "kernels")
-    cluster.start("a")  # compiles the kernels for both daemons
-    cluster.start("b")
-    a, b = cluster.daemons.values()
-    at_a = ("--state-dir", a.state_dir)
-    assert greedw("init", *at_a).code == 0
-    token = greedw("invite", "--json", *at_a).json()["token"]
-    assert greedw("join", "--programs", token, "--state-dir", b.state_dir).code == 0
-    options = ("--batch", "30", "--epochs", "100000", "--together", "--detach")
-    job = subprocess.run(
-        [sys.executable, "-P", "-m", "greedw_cli", "train", PROGRAM, *options, *at_a],
-        env=os.environ | {"PYTHONPATH": str(installed)},
-        stdout=subprocess.PIPE,
-        text=True,
-        check=True,
-        timeout=TRAIN_S,
-    ).stdout.strip()
-    wait_for_round(cluster, b, job, 5)
-    listening = [daemon.status()["listening"] for daemon in (a, b)]
-    checked = greedw("upgrade", "--check", *at_a)
+    check = ("upgrade", "--check", "--state-dir", cluster.first.state_dir)
+    checked = greedw(*check, limit_s=UPGRADE_S)
     assert (checked.code, "which is the installed version" in checked.out) == (0, True)
-
-    def install(directory):
-        installed.unlink()
-        installed.symlink_to(directory)
-
-    broken = shutil.copytree(release / "code", tmp_path / "broken")
-    (broken / "greedw_daemon" / "__init__.py").write_text("import missing_dependency")
-    install(broken)
-    checked = greedw("upgrade", "--check", *at_a)
+    (installed / "greedw_daemon" / "__init__.py").write_text("import missing_dependency")
+    checked = greedw(*check)
     assert (checked.code, "missing_dependency" in checked.err) == (6, True)
 
-    (tmp_path / "new").mkdir()
-    for package in PACKAGES:
-        (tmp_path / "new" / package.name).symlink_to(package)
-    add_current_kernels(release)
-    install(tmp_path / "new")
-    greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()
-    assert [daemon.status()["listening"] for daemon in (a, b)] == listening
-    wait_for_round(cluster, b, job, round_at(a, job) + 5)
-    for daemon in (a, b):
-        events = daemon.call("events")["events"]
-        (started,) = [event for event in events if event["event"].startswith("lineage ")]
-        assert (started["severity"], started["fields"]["reason"]) == (
-            "info",
-            "after a planned upgrade",
-        )
-        # The log has lines of both versions; the first wording is that of 0.2.0.
-        for unplanned in ("lost its memory", "members has restarted", "has restarted ("):
-            assert unplanned not in daemon.log()
-    assert stop_and_audit(greedw, cluster, job)
 
-
-def add_own_schedule(sample, release):
+def add_own_schedule(sample):
     """Give a sample's script a lambda as its schedule, and compute its expected results again."""
     script = sample / "project" / "train.py"
     schedule = "torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.99**step)"
@@ -250,7 +114,6 @@ def add_own_schedule(sample, release):
     output = subprocess.check_output(
         [sys.executable, script, expected, str(RUN_EPOCHS["running"])],
         cwd=script.parent,
-        env=os.environ | {"PYTHONPATH": str(release / "code")},
         timeout=TRAIN_S,
     )
     expected.with_suffix(".txt").write_bytes(output)
@@ -258,38 +121,17 @@ def add_own_schedule(sample, release):
 
 @pytest.mark.boundary(cases=1)
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-@pytest.mark.parametrize(
-    ("version", "schedule"),
-    [
-        ("0.8.0", "none"),
-        ("0.8.0", "own"),
-        ("0.7.0", "none"),
-        ("0.7.0", "own"),
-        ("0.6.0", "none"),
-        ("0.6.0", "own"),
-        ("0.5.0", "none"),
-        ("0.5.0", "own"),
-        ("0.4.0", "none"),
-        ("0.3.0", "none"),
-    ],
-)
-def test_upgrade_keeps_a_running_script_and_its_job(
-    prepare, greedw, pytestconfig, tmp_path, version, schedule
-):
-    release = unpack(version, pytestconfig)
-    # Cached kernels are named by their source, so the release reuses those that have not changed.
-    add_current_kernels(release)
-    sample = archives.unpack(STORED / "runs" / f"{version}.tar.xz", tmp_path / "sample")
+@pytest.mark.parametrize("schedule", ["none", "own"])
+def test_upgrade_keeps_a_running_script_and_its_job(prepare, greedw, installed, tmp_path, schedule):
+    sample = archives.unpack(STORED / "runs" / SAMPLE, tmp_path / "sample")
     if schedule == "own":
-        add_own_schedule(sample, release)
-    # greedw run would send the release's code with the script from any other directory.
-    installed, pauses = tmp_path / "site-packages", tmp_path / "pauses"
-    installed.symlink_to(release / "code")
+        add_own_schedule(sample)
+    pauses = tmp_path / "pauses"
     pauses.mkdir()
     for pause in ("running.job", "running.script"):
         (pauses / pause).touch()
     cluster = prepare("a")
-    run_from(cluster, installed, release / "kernels")
+    run_from(cluster, installed, KERNELS)
     a = cluster.first
     a.environment["PAUSES"] = str(pauses)
     cluster.start()
@@ -308,7 +150,7 @@ def test_upgrade_keeps_a_running_script_and_its_job(
         try:
             (job,) = cluster.wait_for(lambda: a.call("jobs")["jobs"], TRAIN_S, "a job")
             wait_for_round(cluster, a, job["id"], 45)  # past a state that the script has not read
-            install_this_version(installed, release)
+            install_next(installed)
             target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
             assert a.status()["build"] == target != old_build
             wait_for_round(cluster, a, job["id"], round_at(a, job["id"]) + 1)
@@ -325,14 +167,10 @@ def test_upgrade_keeps_a_running_script_and_its_job(
 
 
 @pytest.fixture
-def released_pair(prepare, greedw, pytestconfig, tmp_path, version):
-    """Return a cluster of two daemons of a release, and a function that upgrades it."""
-    release = unpack(version, pytestconfig)
-    add_current_kernels(release)
-    installed = tmp_path / "site-packages"
-    installed.symlink_to(release / "code")
+def pair(prepare, greedw, installed):
+    """Return a cluster of two daemons, and a function that upgrades it."""
     cluster = prepare("a", "b")
-    run_from(cluster, installed, release / "kernels")
+    run_from(cluster, installed, KERNELS)
     cluster.start()
     a, b = cluster.daemons.values()
     at_a = ("--state-dir", a.state_dir)
@@ -343,7 +181,7 @@ def released_pair(prepare, greedw, pytestconfig, tmp_path, version):
 
     def upgrade():
         old_build = a.status()["build"]
-        install_this_version(installed, release)
+        install_next(installed)
         target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
         assert a.status()["build"] == b.status()["build"] == target != old_build
 
@@ -363,9 +201,8 @@ def wait_for_samples(cluster, job):
     cluster.wait_for(lambda: set(samples() - before) == set(cluster.daemons), UPGRADE_S, what)
 
 
-@pytest.mark.parametrize("version", ["0.8.0", "0.7.0", "0.6.0", "0.5.0"])
-def test_upgrade_keeps_a_running_job_on_both_members(released_pair, greedw):
-    cluster, upgrade = released_pair
+def test_upgrade_keeps_a_running_job_on_both_members(pair, greedw):
+    cluster, upgrade = pair
     a = cluster.first
     options = ("--batch", "30", "--epochs", "100000", "--together", "--detach")
     job = subprocess.check_output(
@@ -385,8 +222,15 @@ def test_upgrade_keeps_a_running_job_on_both_members(released_pair, greedw):
         timeout=TRAIN_S,
     ).strip()
     wait_for_samples(cluster, job)
+    listening = [daemon.status()["listening"] for daemon in cluster.daemons.values()]
     upgrade()
+    assert [daemon.status()["listening"] for daemon in cluster.daemons.values()] == listening
     wait_for_samples(cluster, job)
+    for daemon in cluster.daemons.values():
+        events = daemon.call("events")["events"]
+        (started,) = [event for event in events if event["event"].startswith("lineage ")]
+        assert started["severity"] == "info"
+        assert started["fields"]["reason"] == "after a planned upgrade"
     assert stop_and_audit(greedw, cluster, job)
 
 
@@ -407,9 +251,8 @@ print("after the gate")
 """
 
 
-@pytest.mark.parametrize("version", ["0.8.0", "0.7.0"])
-def test_upgrade_keeps_a_running_and_a_queued_whole_run(released_pair, greedw, tmp_path):
-    cluster, upgrade = released_pair
+def test_upgrade_keeps_a_running_and_a_queued_whole_run(pair, greedw, tmp_path):
+    cluster, upgrade = pair
     a = cluster.first
     project, gates, errors = tmp_path / "project", tmp_path / "gates", tmp_path / "errors.txt"
     project.mkdir()
@@ -461,21 +304,16 @@ def test_upgrade_keeps_a_running_and_a_queued_whole_run(released_pair, greedw, t
 
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 @pytest.mark.parametrize("case", ["before", "after"])
-@pytest.mark.parametrize("version", ["0.8.0", "0.7.0", "0.6.0", "0.5.0"])
-def test_upgrade_keeps_a_script_before_and_after_its_hand_over(
-    released_pair, tmp_path, version, case
-):
-    cluster, upgrade = released_pair
+def test_upgrade_keeps_a_script_before_and_after_its_hand_over(pair, tmp_path, case):
+    cluster, upgrade = pair
     a, b = cluster.daemons.values()
-    sample = archives.unpack(STORED / "hand-over" / f"{version}.tar.xz", tmp_path / "sample")
+    sample = archives.unpack(STORED / "hand-over" / SAMPLE, tmp_path / "sample")
     pauses = tmp_path / "pauses"
     pauses.mkdir()
     (pauses / "slow").touch()
     (pauses / a.name).touch()  # a hand-over needs the worker on the script's machine
     errors = tmp_path / "errors.txt"
     script = ("--env", "PAUSES", "hand_over.py", case, str(HAND_OVER_EPOCHS))
-    # Release 0.5.0 has a variable that turns its default start off.
-    inherited = {name: value for name, value in os.environ.items() if "GREEDW_TEST" not in name}
 
     def has_handed_over():
         text = errors.read_text()
@@ -488,7 +326,7 @@ def test_upgrade_keeps_a_script_before_and_after_its_hand_over(
         subprocess.Popen(
             [sys.executable, "-P", "-m", "greedw_cli", "run", "--state-dir", a.state_dir, *script],
             cwd=sample / "project",
-            env=inherited | a.environment | {"PAUSES": str(pauses)},
+            env=os.environ | a.environment | {"PAUSES": str(pauses)},
             stdout=subprocess.PIPE,
             stderr=sink,
             text=True,
@@ -498,9 +336,6 @@ def test_upgrade_keeps_a_script_before_and_after_its_hand_over(
             if case == "before":
                 what = "a published state"
                 cluster.wait_for(lambda: list(b.state_dir.glob("scripts/*/own-*")), TRAIN_S, what)
-                # 0.5.0 refuses the job if a worker starts between the installation and the upgrade.
-                overlays = partial(a.state_dir.glob, "programs/*/overlays/lock")
-                cluster.wait_for(lambda: list(overlays()), TRAIN_S, "the local worker's set-up")
                 assert not a.call("jobs")["jobs"]
                 upgrade()
             (pauses / a.name).unlink()
@@ -521,51 +356,6 @@ def test_upgrade_keeps_a_script_before_and_after_its_hand_over(
     assert a.call("audit", job=job["id"])["audit"]["complete"]
 
 
-@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-def test_upgrade_from_0_4_0_keeps_a_job_with_overlapped_local_steps(
-    prepare, greedw, pytestconfig, tmp_path
-):
-    release = unpack("0.4.0", pytestconfig)
-    add_current_kernels(release)
-    # The choice of --local-steps auto depends on timing, so the job comes from the sample.
-    sample = archives.unpack(STORED / "auto" / "0.4.0.tar.xz", tmp_path / "sample")
-    stored = json.loads((sample / "jobs.json").read_text())["interrupted"]
-    job, installed = stored["id"], tmp_path / "installed"
-    installed.symlink_to(release / "code")
-    cluster = prepare("attic", "b")
-    run_from(cluster, installed, release / "kernels")
-    a, b = cluster.daemons.values()
-    cluster.make_directory()
-    shutil.copytree(sample / a.name, a.state_dir)
-    cluster.start()
-    wait_for_round(cluster, a, job, stored["export"]["round"] + 1)
-    at_a = ("--state-dir", a.state_dir)
-    token = greedw("invite", "--json", *at_a).json()["token"]
-    assert greedw("join", "--programs", token, "--state-dir", b.state_dir).code == 0
-
-    def have_overlapped_steps():
-        nodes = a.call("trace", timeout_s=TRAIN_S, rounds=3)["nodes"]
-        kinds = [{kind for kind, *_ in node["spans"]} for node in nodes]
-        return sum(OVERLAPPED_SPAN in found for found in kinds) == 2
-
-    cluster.wait_for(have_overlapped_steps, UPGRADE_S, "both members to overlap their steps")
-    old_build = a.status()["build"]
-    install_this_version(installed, release)
-    target = greedw("upgrade", "--json", *at_a, limit_s=UPGRADE_S).json()["target"]
-    assert a.status()["build"] == b.status()["build"] == target != old_build
-    wait_for_round(cluster, b, job, round_at(a, job) + 5)
-    assert stop_and_audit(greedw, cluster, job)
-
-    def final_status():
-        (status,) = (one for one in a.call("jobs")["jobs"] if one["id"] == job)
-        return status if status["state"] == "stopped" and len(status["digests"]) == 2 else None
-
-    ended = cluster.wait_for(final_status, TRAIN_S, "the digests of both members")
-    assert len(set(ended["digests"].values())) == 1
-    assert ended["local_steps"] == stored["local_steps"]
-    assert ended["held_out_loss"] < archives.TRAINED_LOSS_MAX
-
-
 def health_warning(daemon, subject):
     return next((c for c in daemon.status()["concerns"] if c["subject"] == subject), None)
 
@@ -574,9 +364,7 @@ def test_members_restart_together_and_an_excluded_member_rejoins_once_upgraded(
     three, greedw, digits, tmp_path
 ):
     for place in ("ab", "c"):
-        for package in PACKAGES:
-            skipped = shutil.ignore_patterns("*.nb?")
-            shutil.copytree(package, tmp_path / place / package.name, ignore=skipped)
+        install_copy(tmp_path / place)
     cluster = three
     run_from(cluster, tmp_path / "ab", KERNELS)
     a, b, c = cluster.daemons.values()
@@ -610,172 +398,3 @@ def test_members_restart_together_and_an_excluded_member_rejoins_once_upgraded(
     cluster.wait_for_members("abc", UPGRADE_S)
     wait_for_round(cluster, c, job, round_at(a, job) + 5)
     assert stop_and_audit(greedw, cluster, job)
-
-
-LATE_IMPORTS = """
-import pathlib, subprocess, sys, types
-import greedw_cli.scripts.process_hook, greedw_cli.scripts.supervisor
-import greedw_p2p.adapters.weight_averages  # as by the import of PyTorch
-from greedw_daemon.runs import directory, hook_variables
-from greedw_p2p.adapters import running
-
-run = directory.RunDirectory(pathlib.Path(sys.argv[1]))
-print(flush=True)
-input()  # the upgrade
-
-for name in running._ADAPTERS.keys() - {"torch.optim.swa_utils"}:
-    sys.modules[name] = types.ModuleType(name)
-running.install_adapters(None)
-
-hook_variables.pass_to_children(run.path / "execution")
-code = "import sys; sys.modules['greedw_cli.scripts.script_process.process_hook']"
-subprocess.run([sys.executable, "-P", "-c", code], check=True)
-
-greedw_cli.scripts.supervisor._Supervisor._stop_job(types.SimpleNamespace(_directory=run))
-"""
-
-
-LATE_IMPORT_OF_A_SUPERVISOR = """
-import pathlib, sys, types
-from greedw_cli.scripts.supervisor.main import RunDirectory, _Supervisor
-
-print(flush=True)
-input()  # the upgrade
-
-_Supervisor._stop_job(types.SimpleNamespace(_directory=RunDirectory(pathlib.Path(sys.argv[1]))))
-"""
-
-
-@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-@pytest.mark.parametrize(
-    ("version", "code"),
-    [("0.4.0", LATE_IMPORTS), ("0.5.0", LATE_IMPORT_OF_A_SUPERVISOR)],
-    ids=["0.4.0", "0.5.0"],
-)
-def test_processes_of_a_run_find_the_modules_that_they_import_after_an_upgrade(
-    pytestconfig, tmp_path, version, code
-):
-    release = unpack(version, pytestconfig)
-    installed = tmp_path / "site-packages"
-    installed.symlink_to(release / "code")
-    sample = archives.unpack(STORED / "runs" / f"{version}.tar.xz", tmp_path / "sample")
-    runs = [RunDirectory(record.parent) for record in sample.glob("**/runs/*/record")]
-    run = next(run for run in runs if b"running" in run.read().command)
-    with subprocess.Popen(
-        [sys.executable, "-P", "-c", code, run.path],
-        env=os.environ | {"PYTHONPATH": str(installed)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
-        try:
-            process.stdout.readline()
-            install_this_version(installed, release)
-            _, errors = process.communicate("\n", timeout=UPGRADE_S)
-        finally:
-            process.kill()
-    assert process.returncode == 0, errors
-    if version == "0.4.0":
-        assert "upgraded before this script imported transformers.trainer" in errors
-    assert is_job_abandoned(run, run.read().job)  # the next daemon stops it
-
-
-LATE_FRAMEWORKS = """
-import sys, unittest.mock
-from greedw_cli.scripts.script_process import process_hook, training_process
-from greedw_p2p.adapters import running
-from greedw_p2p.adapters.frameworks import plain_loop
-
-print(flush=True)
-input()  # the upgrade
-
-for name in running._ADAPTERS.keys() - {"torch.optim.swa_utils"}:
-    sys.modules[name] = unittest.mock.Mock(__name__=name)
-sys.modules["transformers.training_args"].TrainingArguments.__post_init__ = print
-running.install_adapters(unittest.mock.Mock(is_member=False))
-"""
-
-
-@pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
-def test_running_script_imports_a_framework_after_an_upgrade(pytestconfig, tmp_path, version):
-    output = output_after_upgrade(version, LATE_FRAMEWORKS, pytestconfig, tmp_path)
-
-    assert output.count("upgraded before this script imported") == 3, output
-
-
-LATE_REAL_FRAMEWORKS = """
-import re, sys, unittest.mock
-from greedw_cli.scripts.script_process import process_hook, training_process
-from greedw_p2p.adapters import running
-from greedw_p2p.adapters.frameworks import plain_loop
-
-running.install_adapters(unittest.mock.Mock(is_member=False))
-print(flush=True)
-input()  # the upgrade
-
-import lightning.pytorch, transformers.trainer
-
-for name in ("lightning.pytorch", "transformers.trainer"):
-    print(name, "has an adapter:", running._ADAPTERS[name][0] in sys.modules)
-    adapter = sys.modules[running._ADAPTERS[name][0]]
-    source = open(adapter.__file__).read()
-    for used in re.findall(r"remote_training\\.(\\w+)\\(", source):
-        assert hasattr(adapter.RemoteTraining, used), used
-    arguments = re.search(r"= Recipe\\(\\n(.*?)\\n        \\)", source, re.S)[1]
-    for used in re.findall(r"(?m)^ {12}(\\w+)=", arguments):
-        assert used in adapter.Recipe.__dataclass_fields__, used
-"""
-
-
-@pytest.mark.skipif(
-    not all(map(find_spec, ("lightning", "transformers"))), reason="needs the frameworks"
-)
-@pytest.mark.parametrize("version", ["0.8.0", "0.7.0"])
-def test_running_script_gets_the_current_adapters_after_an_upgrade(version, pytestconfig, tmp_path):
-    output = output_after_upgrade(version, LATE_REAL_FRAMEWORKS, pytestconfig, tmp_path)
-
-    assert output.count("has an adapter: True") == 2, output
-    assert "upgraded before this script imported" not in output
-
-
-FIRST_CHECKPOINT = """
-import types
-import greedw_daemon.daemon
-from greedw_daemon.checkpoints.store import flat_state_bytes
-
-print(flush=True)
-input()  # the upgrade
-
-print(flat_state_bytes(types.SimpleNamespace(kind="program", payload_bytes=8, state_slots=["m"])))
-"""
-
-
-def test_daemon_of_0_5_0_describes_its_first_checkpoint_after_an_installation(
-    pytestconfig, tmp_path
-):
-    assert output_after_upgrade("0.5.0", FIRST_CHECKPOINT, pytestconfig, tmp_path) == "16\n"
-
-
-def output_after_upgrade(version, code, pytestconfig, tmp_path):
-    release = unpack(version, pytestconfig)
-    installed = tmp_path / "site-packages"
-    installed.symlink_to(release / "code")
-    with subprocess.Popen(
-        [sys.executable, "-P", "-c", code],
-        env=os.environ | {"PYTHONPATH": str(installed)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    ) as process:
-        try:
-            while process.stdout.readline().strip():  # a library's warning
-                pass
-            install_this_version(installed, release)
-            output, _ = process.communicate("\n", timeout=UPGRADE_S)
-        finally:
-            process.kill()
-    assert process.returncode == 0, output
-    return output

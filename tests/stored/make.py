@@ -226,7 +226,7 @@ def main():
 
 
 def create(commit, scenario, scratch, archive):
-    """Run a scenario in ``scratch / "sample"``, and store its files and the release's code."""
+    """Run a scenario in ``scratch / "sample"``, and store its files."""
     source, sample = scratch / "source", scratch / "sample"
     sample.mkdir()
     if Path(commit).is_dir():
@@ -247,7 +247,6 @@ def create(commit, scenario, scratch, archive):
         release.kill()
     archive.parent.mkdir(exist_ok=True)
     pack(archive, {path.name: path for path in sample.iterdir()})
-    pack(HERE / "code" / archive.name, code_of(source))
 
 
 def pack(target, files):
@@ -256,17 +255,6 @@ def pack(target, files):
         for name in sorted(files):
             packed.add(files[name], name)
     sys.stdout.write(f"{target}: {target.stat().st_size:,} bytes\n")
-
-
-def code_of(source):
-    """Return the release's code, without its simulator, its test harness and its embedded data."""
-    directories = [source / package for package in PACKAGES]
-    return {
-        str(path.relative_to(directory.parent)): path
-        for directory in directories
-        for path in directory.rglob("*.py")
-        if not {"testing", "harness"} & set(path.parts)
-    }
 
 
 def run_cluster(release):
