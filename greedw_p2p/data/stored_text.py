@@ -157,12 +157,12 @@ def _content_of(file: Traversable, piece_bytes: int) -> Iterator[bytes]:
         ) from error
 
 
-def _decompressed(file: Traversable, stored: _CountedStream) -> io.BufferedReader:
-    from xopen import xopen  # noqa: PLC0415 - 25 ms, which the importers of the errors do not need
+def _decompressed(file: Traversable, stored: _CountedStream) -> "io.BufferedReader[_CountedStream]":
+    import xopen  # noqa: PLC0415 - 25 ms, which the importers of the errors do not need
 
     stream = io.BufferedReader(stored, _HEAD_BYTES)
     for _ in range(COMPRESSION_LAYERS_MAX + 1):
-        content = xopen(stream, "rb", threads=0)
+        content = xopen.xopen(stream, "rb", threads=0)  # pyright: ignore[reportUnknownMemberType]
         if content is stream:
             return stream
         stream = io.BufferedReader(_CountedStream(content), _HEAD_BYTES)
