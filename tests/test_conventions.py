@@ -89,6 +89,7 @@ UNREGISTERED = {
         ("local_cluster.py", "setattr"), ("mutant.py", "setattr"), ("tasks.py", "setattr"),
         ("kernels.py", "LOOPS.provide"), ("loop_variables.py", "setattr"),
         ("step_writes.py", "vars(module)['_buffers']"), ("padding_trace.py", "setattr"),
+        ("sitecustomize.py", "module.__path__"),
     },
     "data, such as a script's variables, tensors and gradients": {
         ("contents.py", "delattr"), ("contents.py", "setattr"), ("first_step_record.py", "setattr"),
