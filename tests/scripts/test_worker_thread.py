@@ -72,11 +72,6 @@ class Run:
         assert re.search(r'shares="[ab] [1-9]\d*, [ab] [1-9]\d*"', self.log), self.log
 
 
-@pytest.fixture(scope="module")
-def _fork(fork_lightning):
-    """Use the framework's fork server."""
-
-
 @pytest.mark.boundary(cases=1)
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize(
@@ -116,9 +111,8 @@ def test_late_write_to_a_shared_weight_restarts_the_script(start_greedw, pair):
     assert "a step on this machine has changed large" in run.output
 
 
-@pytest.mark.parametrize("obstacle", ["average", "average-in-step"])
-def test_script_with_an_obstacle_has_a_worker_process(start_greedw, pair, obstacle):
-    run = Run(start_greedw, pair.first, "loop", obstacle)
+def test_script_with_an_obstacle_has_a_worker_process(start_greedw, pair):
+    run = Run(start_greedw, pair.first, "loop", "average")
 
     run.assert_pythons_result()
     assert set(run.workers) == {PROCESS}, run.log

@@ -75,14 +75,13 @@ def _measure(recipe: Recipe, host: ProgramHost) -> Admission:
     return Admission(outcomes[0], headroom)
 
 
-def platform_of(recipe: Recipe, directory: Path | None, *, is_from_0_6: bool = False) -> int:
+def platform_of(recipe: Recipe, directory: Path | None) -> int:
     """Return a checksum of the device type, the dtypes and the package versions."""
     dtypes = [str(one.dtype) for one in recipe.model.parameters()]
     used = _used_packages(recipe)
     modules = (sys.modules.get(name) if name in used else None for name in _FRAMEWORKS)
-    releases = [str(getattr(module, "__version__", "")) for module in modules]
-    if not is_from_0_6:  # a local label, such as +cu126, depends on the driver
-        releases = [version.partition("+")[0] for version in releases]
+    # A local label, such as +cu126, depends on the driver.
+    releases = [str(getattr(module, "__version__", "")).partition("+")[0] for module in modules]
     parts = recipe.device.type, recipe.settings.precision, dtypes, releases, _mismatches(directory)
     return zlib.crc32(repr(parts).encode()) + 1
 

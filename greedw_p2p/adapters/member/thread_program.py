@@ -47,6 +47,9 @@ class ThreadProgram(ScriptProgram):
         self._keep_optimizer_state(recipe)
         return recipe
 
+    def prepare_admission(self, host: ProgramHost) -> None:
+        """Do nothing, because the script is the reference."""
+
     def _compare_with_script(self, host: ProgramHost) -> Admission:
         del host
         return Admission(self._recipe_summary.outcome, math.inf)

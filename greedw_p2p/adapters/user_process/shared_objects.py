@@ -29,7 +29,7 @@ from greedw_p2p.adapters.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule, owned_objects
 from greedw_p2p.adapters.recipes.weight_averages import averages_of
-from greedw_p2p.adapters.script_code.origins import class_of
+from greedw_p2p.adapters.script_code.origins import class_of, module_of
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.model.compiled import compiled_graphs
@@ -55,6 +55,7 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
         "its schedule has its own code": not is_standard_schedule(recipe.schedulers),
         "it keeps an average of the weights": any(True for _ in averages_of(recipe.optimized)),
         "it has hooks on its gradients": bool(gradient_hooks(recipe.optimized)),
+        "a library has a hook on its optimizer": _has_foreign_hooks(recipe),
         "it has compiled graphs": compiled_graphs() > 0,
         "a step writes files": recipe.search.files.has_writes,
         "a step replaces a tensor": len(writes.variables) > len(writes.unreplicated),
@@ -62,6 +63,13 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
         "a step reaches a view of a trained tensor": _reaches_view(recipe, inputs, state),
     }
     return next((text for text, applies in obstacles.items() if applies), "")
+
+
+def _has_foreign_hooks(recipe: Recipe) -> bool:
+    """Return whether members run a step hook. A turn removes all hooks along with greedw's."""
+    tables = (attributes_of(recipe.optimizer)[name] for name in _STEP_HOOKS)
+    modules = (module_of(hook) for table in tables for hook in table.values())
+    return any(not name.startswith("greedw_p2p.") for name in modules)
 
 
 def _reaches_view(recipe: Recipe, inputs: InputGuard, state: list[Tensor]) -> bool:
