@@ -133,6 +133,7 @@ class LocalWorker:
         for number, handler in handlers.items():
             signal.signal(number, handler)
         if thread.damage:  # a handler must not save such a model
+            self.close()
             raise CheckpointError(f"a step on this machine has changed {thread.damage[0]}")
         while self._signals:
             signal.raise_signal(self._signals.pop(0))

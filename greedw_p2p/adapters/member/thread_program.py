@@ -52,7 +52,9 @@ class ThreadProgram(ScriptProgram):
 
     def _compare_with_script(self, host: ProgramHost) -> Admission:
         del host
-        return Admission(self._recipe_summary.outcome, math.inf)
+        outcome = self._recipe_summary.outcome
+        assert outcome is not None, "only a job of an earlier release lacks it"
+        return Admission(outcome, math.inf)
 
     def fits_whole_batches(self) -> bool:
         """Raise ProgramError, because this precedes an analysis."""

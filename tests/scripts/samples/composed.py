@@ -103,7 +103,7 @@ class Training:
 
     def __init__(self, fold):
         self.directory, self.log, self.steps_seen = OUT / str(fold), [], 0
-        self.directory.mkdir(parents=True)
+        self.directory.mkdir(parents=True, exist_ok=IS_PACED)
         self.data, self.held_out, self.network = Points(8 * fold, 48), Points(64, 16), Network()
         network, generator = self.network, torch.Generator().manual_seed(fold)
         if "random" in FEATURES:
@@ -137,7 +137,7 @@ class Training:
         if self.shadow is not None:
             self.shadow.update(self.network)
         if FEATURES & {"late-buffer", "late-weight", "rate-in-loss"}:
-            return self.network(**batch)["loss"] * self.scheduled_factor()
+            return self.scheduled_factor() * self.network(**batch)["loss"]
         return self.network(**batch)["loss"] * self.late_factor()
 
     def scheduled_factor(self):

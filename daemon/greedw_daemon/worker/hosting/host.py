@@ -214,6 +214,7 @@ class Worker:
         self._mask = CredentialMask()
         self._output = WorkerOutput(job, on_line=listener.on_output)
         self._kill_timer: asyncio.TimerHandle | None = None
+        self._process: subprocess.Popen[bytes] | WorkerThreadHandle
         # ``opened`` undoes the earlier steps if a later one fails. ``child_ends`` closes this
         # process's copies of the child's socket and pipe ends.
         with ExitStack() as opened, ExitStack() as child_ends:
