@@ -434,7 +434,11 @@ def _defer_hook_errors() -> None:
             errors.append(error)
 
     def register_hook(tensor: Any, hook: Callable[[Any], None]) -> Any:
-        return register(tensor, partial(run_hook, hook) if tensor.device.type == NAME else hook)
+        def deferring(parameter: Any) -> None:
+            run_hook(hook, parameter)
+
+        deferring.__module__ = getattr(hook, "func", hook).__module__  # greedw recognizes its own
+        return register(tensor, deferring if tensor.device.type == NAME else hook)
 
     def run_backward(*args: Any, **kwargs: Any) -> None:
         try:
