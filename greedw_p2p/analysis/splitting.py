@@ -470,6 +470,8 @@ def _find_unsplittable_write(
     whole: Observation, one: Observation, other: Observation, weights: tuple[float, float]
 ) -> str:
     for name, (before, after) in whole.writes.items():
+        if name not in one.writes or name not in other.writes:  # its shape follows the batch's
+            return name
         found = before, after, one.writes[name][1], other.writes[name][1]
         old, new, first, second = (
             np.nan_to_num(v, posinf=0, neginf=0).astype(float) for v in found

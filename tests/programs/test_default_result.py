@@ -206,3 +206,10 @@ def test_integer_buffer_fails_the_round_in_which_float32_would_round_it(make_pro
     assert np.isfinite(rounds.losses).tolist() == [True, True, False, False]
     assert "count has reached 2**24" in rounds.metric_sums.fault
     assert rounds.arrays()["count"] == 2**24 - 1
+
+
+def test_buffer_that_follows_the_length_of_the_batch_gets_whole_batches(make_program):
+    path = make_program(source_of(forward="self.center = torch.ones(len(x))"))
+    spec, _ = job_of(path)
+    assert_plain_result(path, spec)
+    assert spec.unit_samples == BATCH
