@@ -19,7 +19,7 @@ from contest.series import (
 )
 from headline import measure, series_table, series_to_measure
 from headline_chart import PICTURE, chart
-from renew import PAGE
+from renew import ROOT
 from wall_clock import CELLS
 
 TIMES_S = {"python": 400, "ddp": 300, "ddp-rebalance": 250, "parallel": 100, "ssh": 250}
@@ -65,7 +65,8 @@ def cells(tmp_path):
 def test_committed_chart_and_table_show_the_committed_runs():
     assert PICTURE.read_text(encoding="utf-8") == chart(CELLS), "run headline_chart.py"
     stored = [Series.load(CELLS, name) for name in SERIES]
-    assert series_table(stored) in PAGE.read_text(encoding="utf-8"), "see headline.py --report"
+    page = (ROOT / "docs" / "benchmarks.md").read_text(encoding="utf-8")
+    assert series_table(stored) in page, "see headline.py --report"
 
 
 def test_only_the_first_panel_has_emulated_devices_and_says_so(cells):

@@ -60,5 +60,5 @@ def test_help_imports_no_command():
 def test_everyday_command_imports_neither_the_kernels_nor_the_node(command):
     words = sys.executable, "-X", "importtime", "-m", "greedw_cli", command, "--help"
     imports = subprocess.run(words, capture_output=True, text=True, check=True).stderr
-    assert "greedw_daemon.control.client" in imports
+    assert re.search(r"(?m) greedw_cli\.console$", imports), "the imports are listed"
     assert not re.findall(r"(?m) (numba|greedw_p2p\.node\.core)$", imports)

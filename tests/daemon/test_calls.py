@@ -93,6 +93,9 @@ WIRE_FORMAT = {
                 "steps_left": 5,
                 "device": "GPU-1",
                 "named": (),
+                "has_thread": True,
+                "thread_obstacle": "c",
+                "thread_socket": "/w==",
             }
         },
         "has_turn must_wait transfer_us refusal forecast has_worker wants_state has_started",

@@ -103,16 +103,18 @@ def test_change_of_the_training_gives_pythons_result(start_greedw, pair, framewo
     assert ("warning: " in run.output) == (change != "stop"), run.output
 
 
-def test_late_write_to_a_shared_weight_restarts_the_script(start_greedw, pair):
-    run = Run(start_greedw, pair.first, "loop", "late-weight")
+@pytest.mark.parametrize("write", ["versioned", "unversioned"])
+def test_late_write_to_a_shared_weight_restarts_the_script(start_greedw, pair, write):
+    run = Run(start_greedw, pair.first, "loop", "late-weight", write)
 
     run.assert_pythons_result()
     assert run.workers[0] == THREAD, run.log
     assert "a step on this machine has changed large" in run.output
 
 
-def test_script_with_an_obstacle_has_a_worker_process(start_greedw, pair):
-    run = Run(start_greedw, pair.first, "loop", "average")
+@pytest.mark.parametrize("obstacle", ["average", "printing"])
+def test_script_with_an_obstacle_has_a_worker_process(start_greedw, pair, obstacle):
+    run = Run(start_greedw, pair.first, "loop", obstacle)
 
     run.assert_pythons_result()
     assert set(run.workers) == {PROCESS}, run.log

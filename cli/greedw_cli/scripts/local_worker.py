@@ -11,8 +11,9 @@ worker thread ends, and the daemon replaces it with a process.
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +27,9 @@ if TYPE_CHECKING:  # a script that stays alone does not import a worker's code
 
 _FINISHING_S: Final = 3.0
 """Time in which the daemon usually stops the worker of an ended job."""
+
+_BLOCKED_S: Final = 10.0
+"""An interrupt that is repeated after this time ends the process, because the step may hang."""
 
 _POOL_MODULE: Final = "concurrent.futures.thread"
 
@@ -58,7 +62,8 @@ class LocalWorker:
         self._handlers: dict[int, _Handler] | None = None
         """The script's signal handlers, while the thread is offered the turn."""
 
-        self._signals: Final[list[int]] = []
+        self._signals: Final[dict[int, float]] = {}
+        """The delayed signals, with the time of their first arrival."""
 
     @property
     def is_thread(self) -> bool:
@@ -121,8 +126,14 @@ class LocalWorker:
         found = ((number, signal.getsignal(number)) for number in signal.valid_signals())
         self._handlers = {number: handler for number, handler in found if callable(handler)}
         for number in self._handlers:
-            signal.signal(number, lambda number, _: self._signals.append(number))
+            signal.signal(number, self._delay)
         self._thread.offer_turn()
+
+    def _delay(self, number: int, _: FrameType | None) -> None:
+        waited_s = time.monotonic() - self._signals.setdefault(number, time.monotonic())
+        if number in {signal.SIGINT, signal.SIGTERM} and waited_s > _BLOCKED_S:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
 
     def _recall(self) -> None:
         thread, handlers = self._thread, self._handlers
@@ -135,5 +146,6 @@ class LocalWorker:
         if thread.damage:  # a handler must not save such a model
             self.close()
             raise CheckpointError(f"a step on this machine has changed {thread.damage[0]}")
-        while self._signals:
-            signal.raise_signal(self._signals.pop(0))
+        with ExitStack() as deliveries:  # also if a handler raises an exception
+            while self._signals:
+                deliveries.callback(signal.raise_signal, self._signals.popitem()[0])

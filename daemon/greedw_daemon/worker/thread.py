@@ -213,6 +213,9 @@ class WorkerThread:
             raise
         except Exception as error:  # noqa: BLE001 - every exception must be reported to the daemon
             runner.report_failure(error)
+        finally:
+            if runner.device_loss is None:
+                loader.end_turn()
         raise _EndError
 
     def _next_request(self, channel: socket.socket, runner: JobRunner) -> Request | None:

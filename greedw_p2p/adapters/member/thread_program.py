@@ -22,7 +22,7 @@ from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
 from greedw_p2p.program_errors import ProgramError, wrap_user_errors
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.pytorch.devices import select_device
-from greedw_p2p.pytorch.tensors import Module, Role, slots_of
+from greedw_p2p.pytorch.tensors import Module, Role, slots_of, torch
 from greedw_p2p.shipping.launch import Argv
 
 
@@ -32,6 +32,8 @@ class ThreadProgram(ScriptProgram):
     def __init__(self, path: Path, objects: SharedObjects, host: ProgramHost) -> None:
         """Adopt the script's recipe; raises ProgramError."""
         self._objects: Final = objects
+        if objects.default_device.type != "cpu":
+            torch.set_default_device(objects.default_device)
         super().__init__(path)
         if self.own_device is None and select_device(host).type != "cpu":
             raise ProgramError("the script's model is on the CPU, and a worker would use the GPU")

@@ -15,6 +15,7 @@ Rules:
 """
 
 import copy
+import re
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -33,13 +34,19 @@ from greedw_p2p.adapters.script_code.origins import class_of, module_of
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.model.compiled import compiled_graphs
-from greedw_p2p.pytorch.tensors import Tensor, torch
+from greedw_p2p.pytorch.tensors import Tensor, TensorSlot, torch
 
 _STOCK_OPTIMIZERS: Final = ("torch.optim.", "transformers.optimization")
 """Their steps change only the parameters, the state and the groups."""
 
 _COPIED_ELEMENTS_MAX: Final = 2**20
 """A larger buffer that no step is known to write is shared, like a frozen weight."""
+
+_OUTPUT_CALL: Final = re.compile(
+    r"print|wandb|mlflow|info|debug|warning|track|to_(csv|json|parquet|pickle)|imwrite"
+    r"|(write|save|dump|add_(scalar|image|hist|text|figure)|log_(metric|image|artifact))\w*"
+)
+"""Names with which a step's code logs or writes. Only a process keeps a share's output private."""
 
 _STEP_HOOKS: Final = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
@@ -48,6 +55,7 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
     """Return why a turn could not separate a worker's steps from the script's; empty if it can."""
     state = [tensor for _, tensor in recipe.state_tensors()]
     writes = recipe.writes
+    called = writes.names.methods.union(*writes.names.globals.values())
     obstacles = {
         "its optimizer is not one of PyTorch or transformers": (
             not class_of(recipe.optimizer).__module__.startswith(_STOCK_OPTIMIZERS)
@@ -58,6 +66,7 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
         "a library has a hook on its optimizer": _has_foreign_hooks(recipe),
         "it has compiled graphs": compiled_graphs() > 0,
         "a step writes files": recipe.search.files.has_writes,
+        "a step may print, log or save": any(map(_OUTPUT_CALL.fullmatch, called)),
         "a step replaces a tensor": len(writes.variables) > len(writes.unreplicated),
         "a trained tensor is not a plain array": not all(map(is_dense, state)),
         "a step reaches a view of a trained tensor": _reaches_view(recipe, inputs, state),
@@ -119,6 +128,9 @@ class SharedObjects:
         self.damage: Final[list[str]] = []
         """The names of the inputs that the worker has changed for good."""
 
+        self.default_device: Final = torch.empty(0).device
+        """The script's default device. Each thread has its own."""
+
         self._generators: Final = [recipe.generators.with_unseeded()]
         self._turn = ExitStack()
         self._modules: Final = list(recipe.module.modules())
@@ -139,6 +151,10 @@ class SharedObjects:
     def are_copied(self, tensors: Iterable[Tensor]) -> bool:
         """Return whether the worker has its own memory for all these tensors."""
         return set(map(id, tensors)) <= set(map(id, self._tensors))
+
+    def note_writes(self, slots: Iterable[TensorSlot]) -> None:
+        """Count writes to shared tensors as damage, also if they have bypassed the versions."""
+        self.damage.extend(one.name for one in slots if not self.are_copied([one.tensor]))
 
     def restore_after_turns(self, generators: ProgramGenerators) -> None:
         """Protect further generators, before the worker seeds them in the current turn."""

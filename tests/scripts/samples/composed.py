@@ -147,7 +147,7 @@ class Training:
             return 50 * rate
         tensor = self.network.large if "late-weight" in FEATURES else self.network.temperature
         if rate < 0.017:
-            tensor.detach().mul_(1.01)
+            (tensor.data if "unversioned" in FEATURES else tensor.detach()).mul_(1.01)
         return tensor.flatten()[0].clone()
 
     def late_factor(self):
@@ -247,6 +247,14 @@ class Training:
             groups = self.optimizer.state_dict()["param_groups"]
             rest = [repr(one) for one in (draws, groups, self.scheduler.state_dict())]
             (self.directory / "rest.json").write_text(json.dumps(rest))
+
+
+class PrintingTraining(Training):
+    def loss(self, batch):
+        loss = super().loss(batch)
+        if loss > 99:
+            print("outlier", loss)
+        return loss
 
 
 def pause(step):
@@ -424,7 +432,7 @@ def trainer_train(training):
 def main():
     train = {"loop": plain_loop, "lightning": lightning_fit, "trainer": trainer_train}[FRAMEWORK]
     for fold in range(2 if "folds" in FEATURES else 1):
-        train(training := Training(fold))
+        train(training := (PrintingTraining if "printing" in FEATURES else Training)(fold))
         training.finish()
 
 

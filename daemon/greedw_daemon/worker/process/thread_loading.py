@@ -59,6 +59,11 @@ class ThreadJobLoader(JobLoader):
         if self._backend is not None:
             self._backend.state.guard.accept()
 
+    def end_turn(self) -> None:
+        """Tell the script about the steps' writes to its own tensors."""
+        if self._backend is not None:
+            self._objects.note_writes(self._backend.state.guard.written())
+
     def close(self) -> None:
         """End the loader processes, and remove the hooks from the script's parameters."""
         self._host.close_job()

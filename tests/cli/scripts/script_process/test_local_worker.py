@@ -27,6 +27,7 @@ def test_platform_depends_on_the_release_of_pytorch_but_not_on_its_build(monkeyp
     recipe = SimpleNamespace(
         model=torch.nn.Linear(1, 1),
         device=torch.device("cpu"),
+        owners=(),
         settings=SimpleNamespace(precision=None),
     )
 
@@ -56,8 +57,10 @@ def test_hand_over_on_a_gpu_needs_device_and_host_memory(
     monkeypatch.setattr(pending_job, "anonymous_rss_bytes", lambda: 8 * GIB)
     monkeypatch.setattr(pending_job, "peak_rss_bytes", lambda: 20 * GIB)
     update = PendingUpdate("job", "run", takes_turns=True)
-    notices = PendingNotices(RunRecord(b"", (), 0))
-    job = pending_job.RemotePendingJob(SimpleNamespace(state_dir=tmp_path), update, 9999, notices)
+    record = RunRecord(b"", (), 0)
+    directory = SimpleNamespace(state_dir=tmp_path, read=lambda: record)
+    job = pending_job.RemotePendingJob(directory, update, 9999, PendingNotices(record))
+    job._choice.known_obstacle = "it has compiled graphs"
     job.status = PendingStatus("desk", has_turn=True, forecast=Forecast(500_000, 1_000_000, None))
 
     job.note_progress(2, 1.0)

@@ -31,7 +31,7 @@ def test_offer_that_is_replaced_while_it_waits_reads_no_files(tmp_path, monkeypa
         raise OSError
 
     def offer(name):
-        directory = SimpleNamespace(state_dir=tmp_path)
+        directory = SimpleNamespace(state_dir=tmp_path, read=lambda: RunRecord(b"", (), 0))
         job = pending_job.RemotePendingJob(
             directory, PendingUpdate(name, "run"), 9, PendingNotices(RunRecord(b"", (), 0))
         )
