@@ -109,7 +109,7 @@ def test_check_uses_the_programs_own_optimizer(make_program, run_greedw):
         "def data(): return [(torch.ones(2), torch.ones(1))] * 64, []\n"
         "def model(): return torch.nn.Linear(2, 1)\n"
         "def loss(model, batch): return (model(batch[0]) - batch[1]).square().mean()\n"
-        "def optimizer(model): return torch.optim.Adam(model.parameters())\n"
+        "def optimizer(model, steps): return torch.optim.Adam(model.parameters())\n"
     )
 
     done = run_greedw("check", program)

@@ -18,7 +18,7 @@ from tests.scripts.conftest import WAIT_S
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from greedw_p2p.pytorch.tensors import torch
-from tests.scripts.test_label_means import compare_in, train_with_python  # noqa: F401
+from tests.support.scripts.plain_results import compare_in, train_with_python  # noqa: F401
 from tests.support.scripts.submission import in_new_process, submit
 
 SCRIPT = "equal_shapes.py"

@@ -1,8 +1,6 @@
 """Means over labels and sums of terms give a job the result of the script alone."""
 
 import importlib
-import os
-import runpy
 import shutil
 import subprocess
 import sys
@@ -24,6 +22,7 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 from greedw_p2p.pytorch.model import label_means
 from greedw_p2p.pytorch.tensors import torch
 from tests.scripts.forked_jobs import run_in_fork
+from tests.support.scripts.plain_results import compare_in, train_with_python  # noqa: F401
 from tests.support.scripts.submission import in_new_process, submit
 
 SPLIT = "smoothed class weights", "shifted in the loss", "own division", "selection"
@@ -47,12 +46,6 @@ MIDDLE_TERMS = (
     ("tokens, middle", SHARES),
     ("tokens, middle", None),
 )
-
-
-def train_with_python(script, option):
-    sys.argv = [script, "out", option]
-    found = runpy.run_path(script, run_name="__main__")
-    return found["losses"], {k: v.numpy() for k, v in found["model"].state_dict().items()}
 
 
 def train_as_job(path, request, shares, micro_batch=None):
@@ -81,12 +74,6 @@ def compare(script, option, *, is_whole, split_unit=1, micro_batch=None):
     np.testing.assert_allclose(losses, expected[0], 1e-4, equal_nan=False, err_msg=option)
     for name, array in expected[1].items():
         np.testing.assert_allclose(arrays[name], array, atol=1e-5, equal_nan=False, err_msg=option)
-
-
-def compare_in(directory, function):
-    os.chdir(directory)
-    importlib.import_module("torch._dynamo")  # each process's optimizer would import it
-    function()
 
 
 def small_terms():

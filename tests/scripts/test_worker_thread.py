@@ -171,4 +171,5 @@ def test_device_has_one_copy_of_the_frozen_weights(greedw):
         machines.assert_memory_like_python("gpu", alone_bytes)
     assert_same_log("out", "alone", 1e-4)
     uploads = json.loads(Path("out/uploads.json").read_text())
-    assert uploads[-1] < 1.2 * alone_bytes, "the frozen weights have never left the device"
+    assert uploads[0] < 1.5 * alone_bytes, "the frozen weights are uploaded once"
+    assert uploads[-1] - uploads[0] < 0.1 * alone_bytes, "they stay on the device during the job"

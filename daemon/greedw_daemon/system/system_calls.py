@@ -26,6 +26,9 @@ MAP_PREFAULT: Final[int] = getattr(mmap, "MAP_POPULATE", 0)
 RECEIVE_CLOEXEC: Final = socket.MSG_CMSG_CLOEXEC
 """Flag of ``recvmsg`` that keeps received descriptors from being inherited."""
 
+HANGUP: Final = select.POLLRDHUP
+"""Event of ``poll`` for a socket whose other end has stopped writing."""
+
 _PEER_CREDENTIALS: Final = struct.Struct("3i")  # pid, uid, gid: struct ucred
 _MEMFD_CREATE: Final = {"x86_64": 319, "aarch64": 279}
 _PIDFD_OPEN: Final = {"x86_64": 434, "aarch64": 434}
@@ -90,10 +93,23 @@ def packet_socket_pair() -> tuple[socket.socket, socket.socket]:
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
+def packet_socket() -> socket.socket:
+    """Return a Unix socket that preserves message boundaries."""
+    return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+def watch_ends(pidfd: int, channel: socket.socket) -> select.epoll:
+    """Return a poller that is readable once a process has exited or a socket has been closed."""
+    poller = select.epoll()
+    poller.register(pidfd, select.EPOLLIN)
+    poller.register(channel, select.EPOLLRDHUP)
+    return poller
+
+
 def wait_for_hangup(channel: socket.socket) -> None:
     """Block until the other end of a socket is closed, without reading from it."""
     poller = select.poll()
-    poller.register(channel, select.POLLRDHUP)
+    poller.register(channel, HANGUP)
     poller.poll()
 
 

@@ -22,6 +22,7 @@ from typing import Final
 
 from greedw_daemon.emulation.conditions import VARIABLE as LAB_VARIABLE
 from greedw_daemon.system.proc_files import descriptor_path
+from greedw_daemon.system.system_calls import HANGUP, RECEIVE_CLOEXEC, packet_socket
 from greedw_daemon.worker.duty_cycle import KEEPALIVE_US
 from greedw_daemon.worker.main import JobRunner
 from greedw_daemon.worker.messages import (
@@ -47,7 +48,7 @@ _TURN_FREE: Final = Adopt, CancelComputation, FinishSegment, PassKeptStep
 """These requests use none of the script's objects, and would pile up during an evaluation."""
 
 
-class Turn(Enum):
+class _Turn(Enum):
     """The side that may use the script's objects."""
 
     SCRIPT = auto()
@@ -77,7 +78,7 @@ class WorkerThread:
         """
         self.path: Final = directory / SOCKET_NAME
         self.damage: Final = objects.damage
-        self._turn = Turn.SCRIPT
+        self._turn = _Turn.SCRIPT
         self._changed: Final = threading.Condition()
         self._is_ending = False
         self._poller: Final = select.poll()
@@ -96,15 +97,15 @@ class WorkerThread:
     def offer_turn(self) -> None:
         """Let the worker use the objects until ``recall_turn``."""
         with self._changed:
-            self._turn = Turn.OFFERED
+            self._turn = _Turn.OFFERED
         self._wake()
 
     def recall_turn(self) -> None:
         """Wait until the objects have the script's values again."""
         with self._changed:
-            self._turn = Turn.RECALLED if self._turn is Turn.WORKER else Turn.SCRIPT
+            self._turn = _Turn.RECALLED if self._turn is _Turn.WORKER else _Turn.SCRIPT
             self._wake()
-            self._changed.wait_for(lambda: self._turn is Turn.SCRIPT)
+            self._changed.wait_for(lambda: self._turn is _Turn.SCRIPT)
 
     def wait_for_end(self, timeout_s: float) -> None:
         """Wait for the daemon to stop the worker."""
@@ -156,14 +157,14 @@ class WorkerThread:
                 self.path.unlink(missing_ok=True)
         _closing(stack, connection)
         packet, descriptors, _, _ = socket.recv_fds(
-            connection, _SETTINGS_BYTES_MAX, 2, socket.MSG_CMSG_CLOEXEC
+            connection, _SETTINGS_BYTES_MAX, 2, RECEIVE_CLOEXEC
         )
         if len(descriptors) < 2:
             raise _EndError
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)  # noqa: FBT003
         (channel,) = _blocking(socket.socket(fileno=descriptors[0]))
-        self._poller.register(connection, select.POLLRDHUP)
+        self._poller.register(connection, HANGUP)
         return _closing(stack, channel), descriptors[1], unpack(packet, ThreadSettings)
 
     def _serve(
@@ -177,7 +178,7 @@ class WorkerThread:
             request = self._next_request(channel, runner)
             if isinstance(request, _TURN_FREE):
                 runner.handle(request)
-            elif isinstance(request, TimeShare) and self._turn is Turn.SCRIPT:
+            elif isinstance(request, TimeShare) and self._turn is _Turn.SCRIPT:
                 send_message(channel, ShareTimed())
             elif request is not None or runner.has_background_work:
                 self._take_turn(channel, loader)
@@ -204,7 +205,7 @@ class WorkerThread:
                     runner.handle(request)
                 elif runner.has_background_work:
                     runner.step_background()
-                if self._turn is Turn.RECALLED:
+                if self._turn is _Turn.RECALLED:
                     return
                 request = self._next_request(channel, runner)
             runner.wait_for_failed_round()
@@ -227,22 +228,22 @@ class WorkerThread:
         started_s = time.monotonic()
         while True:
             with self._changed:
-                if self._turn is Turn.OFFERED:
-                    self._turn = Turn.WORKER
+                if self._turn is _Turn.OFFERED:
+                    self._turn = _Turn.WORKER
                     return
             loader.keep_alive(time.monotonic() - started_s)
-            self._wait(channel, KEEPALIVE_US / 4e6, events=select.POLLRDHUP)
+            self._wait(channel, KEEPALIVE_US / 4e6, events=HANGUP)
 
     def _return_turn(self) -> None:
         with self._changed:
-            self._turn = Turn.SCRIPT
+            self._turn = _Turn.SCRIPT
             self._changed.notify()
 
     def _wait(
         self, source: socket.socket, timeout_s: float | None = None, events: int = select.POLLIN
     ) -> bool:
         """Return whether a socket is readable, after a timeout or a wake-up; raises _EndError."""
-        self._poller.register(source, events | select.POLLRDHUP)
+        self._poller.register(source, events | HANGUP)
         ready = dict(self._poller.poll(None if timeout_s is None else 1000 * timeout_s))
         self._poller.unregister(source)
         if ready.pop(self._wake_ups.fileno(), 0) & select.POLLIN:
@@ -255,7 +256,7 @@ class WorkerThread:
 def _listen(path: Path) -> socket.socket:
     path.unlink(missing_ok=True)
     with ExitStack() as unless_listening:
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        listener = packet_socket()
         unless_listening.enter_context(listener)
         os.fchmod(listener.fileno(), 0o600)
         directory = os.open(path.parent, os.O_DIRECTORY | os.O_CLOEXEC)

@@ -5,7 +5,6 @@ until it has: a replacement on the same shared memory must not run beside it.
 """
 
 import os
-import select
 import socket
 import subprocess
 from contextlib import ExitStack, suppress
@@ -14,7 +13,7 @@ from typing import Final
 
 from greedw_daemon.emulation.conditions import VARIABLE as LAB_VARIABLE
 from greedw_daemon.system.proc_files import descriptor_path
-from greedw_daemon.system.system_calls import peer_pid, pidfd_open
+from greedw_daemon.system.system_calls import packet_socket, peer_pid, pidfd_open, watch_ends
 from greedw_daemon.worker.messages import ThreadSettings
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.record import pack
@@ -27,7 +26,7 @@ class WorkerThreadHandle:
         """Give the thread that listens at a path its descriptors; raises OSError."""
         self.returncode: int | None = None
         with ExitStack() as opened:
-            connection = opened.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            connection = opened.enter_context(packet_socket())
             connection.settimeout(0)
             directory = os.open(path.parent, os.O_DIRECTORY | os.O_CLOEXEC)
             try:  # a socket's path must be short
@@ -38,9 +37,7 @@ class WorkerThreadHandle:
             script = pidfd_open(self.pid)
             opened.callback(os.close, script)
             # The script's forks keep the connection open after its death.
-            self._ends: Final = opened.enter_context(select.epoll())
-            self._ends.register(script, select.EPOLLIN)
-            self._ends.register(connection, select.EPOLLRDHUP)
+            self._ends: Final = opened.enter_context(watch_ends(script, connection))
             lab = os.fsencode(os.environ.get(LAB_VARIABLE, ""))
             settings = ThreadSettings(resources.loaders, resources.device, lab)
             socket.send_fds(connection, [pack(settings)], [channel, memory])
