@@ -75,10 +75,10 @@ def test_start_keeps_to_its_budget_of_passes_and_searches(pair, events, start_gr
     assert "warning" not in output
     assert own == OWN_STEPS
     assert events.count_until(events.end_of(1), "script pass") == 1
-    in_script = events.count_until(events.first_share(own, "b"), "script pass") - own
-    assert in_script + events.count_until(events.end_of(own), "a pass") <= 9, events
+    assert events.count_until(events.first_share(own, "b"), "script pass") - own <= 9, events
+    assert not [event for event in events if event.startswith("a ")], "its worker is a thread"
     assert events.count_until(events.end_of(own), "b pass") <= 16, events
-    assert [events.count(f"{name} search") for name in ("script", "a", "b")] == [1, 1, 1]
+    assert [events.count(f"{name} search") for name in ("script", "b")] == [1, 1]
     events.assert_result_of_python("trainer")
 
 

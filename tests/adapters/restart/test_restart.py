@@ -57,7 +57,7 @@ class Job(contextlib.nullcontext):
     allows_local_sgd, return_step, allows_jobs = False, None, True
     own_time_s, excluding_time = staticmethod(time.monotonic), contextlib.nullcontext
     core_wait_s = staticmethod(lambda: 0.0)
-    unread_variables = None
+    unread_variables, has_worker_thread = None, False
     stored_steps = staticmethod(list)
     prefers_own_steps = False
 
