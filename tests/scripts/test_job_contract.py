@@ -100,7 +100,8 @@ def test_members_refusal_of_a_step_arrives_after_the_earlier_losses(run):
         # ``ForkedState`` reads the states directly, and a forked job never waits for a device.
         (ScriptJob, forked_jobs.ForkedJob, {"state_after", "stored_state"}),
         (PendingJob, forked_jobs.ForkedPendingJob, {"wait_at_start"}),
-        (ScriptRun, forked_jobs.ForkedRun, {"replace_queued"}),
+        # A forked run is never one of ``greedw check``.
+        (ScriptRun, forked_jobs.ForkedRun, {"replace_queued", "conclude_check"}),
     ],
 )
 def test_stand_in_has_the_methods_of_its_protocol(protocol, stand_in, omitted):
