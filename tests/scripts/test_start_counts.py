@@ -93,12 +93,23 @@ def test_file_that_only_the_first_step_reads_is_sent(pair, events, start_greedw)
     events.assert_result_of_python("loop", "late-file")
 
 
-@pytest.mark.parametrize("member", ["equal-member", "small-member"])
+@pytest.mark.parametrize("room", ["equal-member", "full"])
 @pytest.mark.device
-def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(
-    gpus, events, start_greedw, member
-):
-    words = *events.option, with_device("counted.py"), "out", "loop", member
+def test_hand_over_to_a_thread_moves_no_weights(gpus, events, start_greedw, room):
+    words = *events.option, with_device("counted.py"), "out", "loop", room
+
+    with gpus.shell_of("gpu"):
+        own, output = run_with_hand_over(start_greedw, gpus.cluster, *words, limit_s=WAIT_S)
+
+    assert "warning" not in output
+    assert events.first_share(own, "gpu-small")
+    assert not [one for one in events if one.startswith(("script move", "gpu "))]
+    events.assert_result_of_python("loop")
+
+
+@pytest.mark.device
+def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(gpus, events, start_greedw):
+    words = *events.option, with_device("counted.py"), "out", "loop", "small-member"
 
     with gpus.shell_of("gpu"):
         own, output = run_with_hand_over(start_greedw, gpus.cluster, *words, limit_s=WAIT_S)
@@ -112,7 +123,8 @@ def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(
 
 
 @pytest.mark.device
-def test_no_worker_starts_beside_a_script_that_fills_its_gpu(gpus, events, start_greedw):
+@pytest.mark.usefixtures("gpu_turns")
+def test_no_worker_process_starts_beside_a_script_that_fills_its_gpu(gpus, events, start_greedw):
     words = *events.option, with_device("counted.py"), "out", "loop", "full"
 
     with gpus.shell_of("gpu"), pytest.raises(AssertionError, match="too little memory on gpu"):
