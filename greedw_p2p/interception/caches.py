@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
+HUB_TOKEN_PATH: Final = "HF_TOKEN_PATH"  # noqa: S105 - a variable's name
+
 _MANAGED_VARIABLES: Final = {
     "HF_MODULES_CACHE": "modules",
     "TORCH_EXTENSIONS_DIR": "extensions",
@@ -89,10 +91,15 @@ def private_hub_login(variables: Mapping[str, str], directory: str) -> dict[str,
     """
     cache = variables.get("XDG_CACHE_HOME") or "~/.cache"
     hub = variables.get("HF_HOME") or f"{cache}/huggingface"
-    own, private = variables.get("HF_TOKEN_PATH") or f"{hub}/token", f"{directory}/token"
+    own, private = variables.get(HUB_TOKEN_PATH) or f"{hub}/token", hub_token_in(directory)
     with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
         shutil.copyfile(os.path.expanduser(own), private)
-    return {"HF_TOKEN_PATH": private}
+    return {HUB_TOKEN_PATH: private}
+
+
+def hub_token_in(directory: str) -> str:
+    """Return the token's path for ``private_hub_login``."""
+    return f"{directory}/token"
 
 
 def _configured(variables: Iterable[str], defaults: Iterable[str]) -> list[str]:

@@ -27,6 +27,14 @@ FORKED_CHANGE = """
     assert os.waitstatus_to_exitcode(os.wait()[1]) == 7
 """
 
+PRIVATE_LOGIN = """
+    from greedw_daemon.worker.process.script_isolation import private_temporary_path
+    from greedw_p2p.interception.caches import private_hub_login
+    assert os.getenv("HF_TOKEN_PATH") != sys.modules["datasets"].token
+    os.environ.update(private_hub_login(os.environ, private_temporary_path()))
+    assert os.environ["HF_TOKEN_PATH"] == sys.modules["datasets"].token
+"""
+
 LIBRARY = """
 import os, random
 given, cache, everything = os.environ["GIVEN"], os.getenv("CACHE"), list(os.environ.items())
@@ -44,6 +52,8 @@ given, cache, everything = os.environ["GIVEN"], os.getenv("CACHE"), list(os.envi
         ("", "old = dict(os.environ); os.environ.clear(); os.environ.update(old)", True),
         ("", "del os.environ['GIVEN']", False),
         ("", FORKED_CHANGE, True),
+        ("token = os.getenv('HF_TOKEN_PATH')", PRIVATE_LOGIN, True),
+        ("os.getenv('HF_TOKEN_PATH')", "os.environ['HF_TOKEN_PATH'] = 'mine'", False),
         ("", "os.environ.update(KINETO='1', PYTORCH_JIT='0')", True),
         ("random.random()", "pass", False),
         ("import a_missing_dependency", "pass", False),

@@ -16,7 +16,7 @@ import random
 import sys
 import traceback
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -24,12 +24,14 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from greedw_daemon.worker.process.script_isolation import private_temporary_path
 from greedw_p2p import patches
 from greedw_p2p.adapters.libraries.library_imports import is_library_module
 from greedw_p2p.adapters.libraries.pytorch_variables import is_pytorch_variable
 from greedw_p2p.adapters.machine.debugging import MEMBER_VARIABLES
 from greedw_p2p.adapters.running import seed_script
 from greedw_p2p.interception.audit_events import on_audit_event
+from greedw_p2p.interception.caches import HUB_TOKEN_PATH, hub_token_in
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.relocation import has_packages
@@ -59,7 +61,7 @@ class EarlyImports:
             with self._recording_variables(self._pytorch_variables):
                 importlib.import_module("torch")
             generators = _generator_states()
-            with self._recording_variables(self._variables):
+            with self._announcing_login(), self._recording_variables(self._variables):
                 for name in filter(is_library_module, modules):
                     _import_if_installed(name)
         except Exception as error:  # noqa: BLE001 - the script's own import reports it
@@ -86,7 +88,8 @@ class EarlyImports:
         self._checking_pid = os.getpid()
         # greedw sets these. The origins show the effect of PYTHONPATH.
         self._variables -= {"PYTHONPATH", "TMPDIR", "TORCHINDUCTOR_CACHE_DIR"}
-        if values := {name: os.environ.get(name) for name in self._variables}:
+        expected = {**os.environ, HUB_TOKEN_PATH: hub_token_in(private_temporary_path())}
+        if values := {name: expected.get(name) for name in self._variables}:
             on_audit_event("os.putenv", partial(self._check_variable, values))
         try:
             yield
@@ -100,6 +103,16 @@ class EarlyImports:
             for name, origin in origins.items():
                 if _origin_of(name) != origin:
                     _give_up(f"the script has another module {name}")
+
+    @contextmanager
+    def _announcing_login(self) -> Generator[None]:
+        """Show the imports the path of the private login, which ``isolate_script`` sets later."""
+        with ExitStack() as stack:
+            if HUB_TOKEN_PATH in os.environ:
+                stack.callback(os.environ.__setitem__, HUB_TOKEN_PATH, os.environ[HUB_TOKEN_PATH])
+            stack.callback(os.environ.pop, HUB_TOKEN_PATH, None)
+            os.environ[HUB_TOKEN_PATH] = hub_token_in(private_temporary_path())
+            yield
 
     @contextmanager
     def _recording_variables(self, names: set[str]) -> Generator[None]:

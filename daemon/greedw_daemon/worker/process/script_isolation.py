@@ -8,12 +8,14 @@ A worker's script also does not see the files of earlier workers.
 import fcntl
 import getpass
 import os
+import secrets
 import shutil
 import site
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,6 +48,13 @@ _GPU_VARIABLES: Final = {"CUDA_VISIBLE_DEVICES": "0", "CUDA_DEVICE_ORDER": "FAST
 """The variables that select a worker's GPU, with the values that equal their absence."""
 
 _cleaners: Final[list[object]] = []
+
+
+@cache
+def private_temporary_path() -> str:
+    """Return the temporary directory that ``make_writes_private`` creates for this process."""
+    # Not in the state directory, because the path of a Unix socket has at most 107 bytes.
+    return os.path.join(tempfile.gettempdir(), f"greedw-{secrets.token_hex(5)}")
 
 
 def isolate_script(directory: Path) -> None:
@@ -93,8 +102,9 @@ def make_writes_private(
     load_cuda_module()
     try:
         private = tempfile.mkdtemp(prefix="greedw-", dir=parent)
-        # Not in the state directory, because the path of a Unix socket has at most 107 bytes.
-        temporary = tempfile.mkdtemp(prefix="greedw-")
+        temporary = private_temporary_path()
+        private_temporary_path.cache_clear()
+        os.mkdir(temporary, 0o700)
         _cleaners.append(clean_up_at_exit(private, temporary))
         _create_caches(projects)
         real = [*writable, temporary, *SYSTEM_DIRECTORIES, *_package_directories(projects)]
