@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 import numpy as np
 
@@ -35,7 +35,16 @@ from greedw_p2p.interception.caches import HUB_TOKEN_PATH, hub_token_in
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.shipping.launch import LaunchSettings
 from greedw_p2p.shipping.relocation import has_packages
-from greedw_p2p.shipping.start_variables import START_VARIABLES
+from greedw_p2p.shipping.start_variables import HASH_SEED, START_VARIABLES
+
+_HARMLESS_VARIABLES: Final = {
+    # greedw sets these. The origins show the effect of PYTHONPATH.
+    "PYTHONPATH", "TMPDIR", "TORCHINDUCTOR_CACHE_DIR",
+    # greedw hides its default, and an assignment does not change a running process's hashes.
+    HASH_SEED,
+    # accelerate sets it for each search for a GPU. PyTorch does not keep its value.
+    "PYTORCH_NVML_BASED_CUDA_CHECK",
+}  # fmt: skip
 
 
 class EarlyImports:
@@ -86,8 +95,7 @@ class EarlyImports:
         """Exit the process if the script that loads in this block would import differently."""
         origins = {name: _origin_of(name) for name in self._packages}
         self._checking_pid = os.getpid()
-        # greedw sets these. The origins show the effect of PYTHONPATH.
-        self._variables -= {"PYTHONPATH", "TMPDIR", "TORCHINDUCTOR_CACHE_DIR"}
+        self._variables -= _HARMLESS_VARIABLES
         expected = {**os.environ, HUB_TOKEN_PATH: hub_token_in(private_temporary_path())}
         if values := {name: expected.get(name) for name in self._variables}:
             on_audit_event("os.putenv", partial(self._check_variable, values))
