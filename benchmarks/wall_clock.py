@@ -6,6 +6,7 @@
     python benchmarks/wall_clock.py --rows real-lora
     python benchmarks/wall_clock.py --rows real-lora-equal,real-lora-unequal,real-lora-failure
     python benchmarks/wall_clock.py --rows padded-lora-equal,padded-lora-unequal
+    python benchmarks/wall_clock.py --rows lightning-lora,trl-lora,slow-load-lora
     python benchmarks/wall_clock.py --rows fast4,one_slow8,slow4
     python benchmarks/wall_clock.py --rows placed2,placed4 --jobs 1
     python benchmarks/wall_clock.py --report --details
@@ -32,8 +33,11 @@ for it, and resumes from the script's last checkpoint, if there is one. The scri
 The rows padded-lora-equal and padded-lora-unequal train the same model on texts of log-normal
 lengths. Steps then differ in cost, so all contenders have the same texts in each step.
 
-A single run of these rows, or of minilm, serves to find where time is lost. Their published times
-come from headline.py, which repeats them.
+greedw has not been tuned to the scripts of the rows lightning-lora, trl-lora and slow-load-lora.
+They also need lightning and trl.
+
+A single run of the chart's rows serves to find where time is lost. Their published times come from
+headline.py, which repeats them.
 
 Two more tables explain the cells of greedw. One counts the daemons' events after the first 20
 steps. Its rules hold if no member has fetched the state, the trees have changed at most twice, and
@@ -66,11 +70,10 @@ from contest.rows import (
     CONTENDERS,
     MINILM,
     MODELS,
-    PADDED_LORA,
     PLACED,
-    REAL_LORA,
     ROWS,
     RUN_OPTIONS,
+    SMOLLM2_SCRIPTS,
     PlacedRow,
     Row,
 )
@@ -108,7 +111,7 @@ def prepare(measurements: Sequence[Measurement]) -> None:
             steps["compile the kernels"] = sys.executable, COMPILE_KERNELS
         if each.row.workload.name in {"finetune", "lora"}:
             steps["load MiniLM's layers"] = sys.executable, "import scale_models as m; m.finetune()"
-        if each.row.workload.name in {REAL_LORA, PADDED_LORA}:
+        if each.row.workload.name in SMOLLM2_SCRIPTS:
             steps["load SmolLM2"] = sys.executable, "import real_lora_trainer as m; m.build(1)"
         if each.row.workload.name == MINILM:
             steps["load MiniLM"] = sys.executable, "import minilm_trainer as m; m.build(1)"

@@ -15,6 +15,15 @@ MINILM: Final = "minilm"
 QUICK: Final = "quick"
 REAL_LORA: Final = "real-lora"
 PADDED_LORA: Final = "padded-lora"
+SMOLLM2_SCRIPTS: Final = {
+    REAL_LORA: "real_lora_trainer.py",
+    PADDED_LORA: "padded_lora_trainer.py",
+    "lightning-lora": "lightning_lora.py",
+    "trl-lora": "trl_lora.py",
+    "slow-load-lora": "slow_load_lora.py",
+}
+"""The workloads with SmolLM2. The last three have not been used to tune greedw."""
+
 GPU_SPEEDS: Final = (1.0, 1.0, 0.5, 0.5)
 FIXED_FRACTION: Final = 0.05
 """The fixed cost of a pass on every emulated GPU, as a fraction of the best one's step."""
@@ -88,7 +97,7 @@ class Workload:
     @property
     def is_scale_model(self) -> bool:
         """Whether it stands for a larger training, and needs little CPU time."""
-        return self.name not in {MINILM, QUICK, REAL_LORA, PADDED_LORA}
+        return self.name not in {MINILM, QUICK, *SMOLLM2_SCRIPTS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +145,7 @@ class Row:
     @property
     def is_emulated(self) -> bool:
         """Whether the machines are emulated GPUs. Otherwise, each is one core of the host."""
-        return self.workload.name not in {MINILM, REAL_LORA, PADDED_LORA}
+        return self.workload.name not in {MINILM, *SMOLLM2_SCRIPTS}
 
     @property
     def speeds(self) -> tuple[float, ...]:
@@ -318,7 +327,7 @@ class PlacedRow(Row):
 
 @dataclass(frozen=True, slots=True)
 class RealLoraRow(Row):
-    """One ``Trainer`` script for all contenders, on two machines with a core each."""
+    """One script for all contenders, on two machines with a core each."""
 
     may_project: bool = False
     machine_speeds: tuple[float, ...] = (1.0, 1.0)
@@ -358,7 +367,8 @@ class RealLoraRow(Row):
 
     def script(self, contender: str) -> list[str]:
         """Return the script and its arguments. Under torchrun, each rank takes one batch."""
-        script = ["real_lora_trainer.py", f"--steps={self.steps}", f"--seed={self.seed}"]
+        name = SMOLLM2_SCRIPTS[self.workload.name]
+        script = [name, f"--steps={self.steps}", f"--seed={self.seed}"]
         if contender in PEERS:
             script.append("--accumulation=1")
             if (outage := self.outage(contender)) is not None:
@@ -366,8 +376,8 @@ class RealLoraRow(Row):
         return script
 
     def files(self, contender: str) -> set[str]:
-        """Return the script, which needs no other file."""
-        return {self.script(contender)[0]}
+        """Return the script, and the one that has the shared functions."""
+        return {self.script(contender)[0], SMOLLM2_SCRIPTS[REAL_LORA]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,16 +393,12 @@ class PaddedLoraRow(RealLoraRow):
 
     def script(self, contender: str) -> list[str]:
         """Return the script and its arguments. Under torchrun, each rank takes two batches."""
-        script = ["padded_lora_trainer.py", f"--steps={self.steps}", f"--seed={self.seed}"]
+        script = [SMOLLM2_SCRIPTS[PADDED_LORA], f"--steps={self.steps}", f"--seed={self.seed}"]
         if contender in PEERS:
             script.append("--accumulation=2")
         if contender == REBALANCED:
             script.append("--rebalance")
         return script
-
-    def files(self, contender: str) -> set[str]:
-        """Return the script, and the one that builds its model."""
-        return {self.script(contender)[0], "real_lora_trainer.py"}
 
 
 _REAL_LORA: Final = Workload(
@@ -406,6 +412,11 @@ _PADDED_LORA: Final = replace(
     steps=56,
     step_s=5.2,
     real_step_s=5.2,
+)
+_UNTUNED_LORA: Final = (
+    replace(_REAL_LORA, name="lightning-lora", title="LoRA with Lightning", steps=60),
+    replace(_REAL_LORA, name="trl-lora", title="LoRA with TRL", steps=60),
+    replace(_LONG_LORA, name="slow-load-lora", title="LoRA after a load of 60 s"),
 )
 _MINILM: Final = Workload(
     MINILM, "MiniLM on two CPUs", 150, 1.8, 22_717_066, 1.8, 22_717_066, checkpoints=3
@@ -442,6 +453,7 @@ ROWS: Final = {
             situation="speeds 2:1",
             machine_speeds=(1.0, 0.5),
         ),
+        *(RealLoraRow(workload.name, workload, 1000) for workload in _UNTUNED_LORA),
         # A projection omits the evaluations, which are a fifth of this row's time.
         Row(
             "minilm",

@@ -55,11 +55,15 @@ def last_checkpoint():
     return max(complete, key=lambda path: int(path.rpartition("-")[2]), default=None)
 
 
-def load_tokens(definitions):
+def load_definitions(count):
     packed = files("greedw_p2p").joinpath("data/wordnet/definitions.tsv.gz").read_bytes()
-    lines = gzip.decompress(packed).decode().splitlines()[1 : 1 + definitions]
+    lines = gzip.decompress(packed).decode().splitlines()[1 : 1 + count]
+    return [line.split("\t")[2] + "\n" for line in lines]
+
+
+def load_tokens(definitions):
     tokenizer = transformers.AutoTokenizer.from_pretrained(PRETRAINED)
-    encoded = tokenizer([line.split("\t")[2] + "\n" for line in lines])["input_ids"]
+    encoded = tokenizer(load_definitions(definitions))["input_ids"]
     return [token for definition in encoded for token in definition]
 
 
@@ -106,6 +110,10 @@ def trainer_for(samples, steps, seed, accumulation, collate=None, **arguments):
 def run(trainer, checkpoint=None):
     trainer.train(resume_from_checkpoint=checkpoint)
     trainer.evaluate()
+    exit_ranks()
+
+
+def exit_ranks():
     if torch.distributed.is_initialized():
         torch.distributed.barrier()
         # A rank sometimes hangs while it frees its process group, even after a barrier. Omitting
