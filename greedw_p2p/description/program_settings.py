@@ -380,3 +380,6 @@ class ProgramOptions(Record, frozen=True, tag="program"):
 
     is_timed: bool = True
     """False if the script's own steps have measured this machine."""
+
+    is_analyst: bool = False
+    """Whether a worker that lacks the ``reference`` begins the analysis meanwhile."""

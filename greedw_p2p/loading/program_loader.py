@@ -77,6 +77,8 @@ class ProgramLoader:
             if isinstance(program, AdmittedProgram):
                 if program.awaits_reference and not options.reference:
                     program.prepare_admission(self.host)
+                    if options.is_analyst:
+                        program.begin_analysis()
                     return
                 program.admit(options.reference, self.host)
                 # An analysis lets the framework take a step, which needs the untouched model. Any

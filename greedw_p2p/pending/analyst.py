@@ -2,10 +2,11 @@
 
 Rules:
 
-1. The analyst is the first member that has passed its admission. That takes a few passes, so a
-   much slower machine does not get the analysis, for which the hand-over waits.
+1. The analyst is the first member that has finished its set-up. That includes the passes of its
+   admission, so a much slower machine does not get the analysis, for which the hand-over waits.
 2. The next one is chosen if the analyst refuses, disconnects, has partial findings or is overdue.
-   An overdue analyst continues, and the first complete findings count.
+   An overdue analyst continues, and the first complete findings count. The wait for the script's
+   reference does not make it overdue.
 3. The origin's worker competes with the script, so it analyzes only if no member can in time.
 4. If the script has stopped for the hand-over, the origin's worker analyzes at once.
 """
@@ -23,13 +24,8 @@ PATIENCE_STEPS: Final = 30
 SET_UP_WAIT_US: Final = 10_000_000
 """Time that the origin's worker waits for a member's set-up while the script does not train."""
 
-_BEFORE_ADMISSION: Final = (
-    WorkerStage.ABSENT,
-    WorkerStage.SETTING_UP,
-    WorkerStage.WAITING,
-    WorkerStage.ADMITTING,
-)
-_ABLE: Final = WorkerStage.ADMITTED, WorkerStage.PROBING
+_BEFORE_SET_UP: Final = WorkerStage.ABSENT, WorkerStage.SETTING_UP
+_ABLE: Final = WorkerStage.WAITING, WorkerStage.ADMITTING, WorkerStage.ADMITTED, WorkerStage.PROBING
 
 
 class AnalystChoice:
@@ -58,6 +54,14 @@ class AnalystChoice:
             self.analyst = self._origin
             self._chosen_us[self._origin] = now_us
 
+    def choose_early(self, now_us: int) -> None:
+        """Choose a member to begin the analysis while the script's reference is missing."""
+        if self.analyst not in self._able_us:
+            members = [node for node in self._able_us if node != self._origin]
+            self.analyst = min(members, key=lambda node: (self._able_us[node], node), default=None)
+        if self.analyst is not None:
+            self._chosen_us[self.analyst] = now_us
+
     def choose(self, stages: Mapping[NodeId, WorkerStage], step_us: int, now_us: int) -> None:
         """Replace a missing or overdue analyst among the observed workers."""
         if self.analysis is not None:
@@ -68,7 +72,7 @@ class AnalystChoice:
         if self.analyst is not None and now_us - self._chosen_us[self.analyst] < patience_us:
             return
         able = dict(self._able_us)
-        if self._origin in able and any(stage in _BEFORE_ADMISSION for stage in stages.values()):
+        if self._origin in able and any(stage in _BEFORE_SET_UP for stage in stages.values()):
             wait_us = patience_us if step_us else SET_UP_WAIT_US
             if now_us - able[self._origin] < wait_us:
                 del able[self._origin]

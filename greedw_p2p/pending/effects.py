@@ -26,6 +26,8 @@ class Assignment(Record, frozen=True):
     offer: JobOffer
     origin: NodeId
     is_timed: bool = True
+    is_analyst: bool = False
+    """Whether the set-up also begins the analysis, as far as that needs no reference."""
 
 
 class RunSetUp(Record, frozen=True):

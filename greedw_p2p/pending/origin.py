@@ -261,7 +261,9 @@ class OriginJob:
         has_script_stopped = call.takes_turns and call.wants_worker and call.step_us > 0
         if has_script_stopped:
             self._choice.choose_origin(facts.now_us)
-        elif not offer.is_observing:
+        elif offer.is_observing:
+            self._choice.choose_early(facts.now_us)
+        else:
             self._choice.choose(stages, call.step_us, facts.now_us)
         is_analyst = self._choice.analyst == me
         if not call.wants_worker:

@@ -5,11 +5,14 @@
     absent --> setting up --> waiting --> admitting --> admitted --> probing --> opening --> ready
 
 Each request can also end in "refused". A worker waits for the script's reference, unless its set-up
-had that already. After its admission, it waits for findings or for its turn as the analyst.
+had that already. The analyst uses that time to check the first gradient, in the stage "admitting".
+After its admission, a worker waits for findings or for its turn as the analyst.
 
 A whole run ends the worker in any stage, because the worker could keep its memory for hours. That
 refusal lasts only until the device is free.
 """
+
+from msgspec.structs import replace
 
 from greedw_p2p.errors import Cause
 from greedw_p2p.ids import JobId
@@ -75,9 +78,17 @@ class PendingWorker:
         if self.stage is WorkerStage.PROBING and self.analysis is not None:
             self.stage = WorkerStage.OPENING
             return [fx.OpenPendingJob()]
-        is_idle = self.stage in {WorkerStage.WAITING, WorkerStage.ADMITTED}
-        if not is_idle or assignment.offer.is_observing:
-            return []
+        if self.stage in {WorkerStage.WAITING, WorkerStage.ADMITTED}:
+            return self._advance_idle(assignment, shared, is_analyst=is_analyst)
+        return []
+
+    def _advance_idle(
+        self, assignment: fx.Assignment, shared: Analysis | None, *, is_analyst: bool
+    ) -> list[fx.Effect]:
+        if assignment.offer.is_observing:
+            early = replace(assignment, is_analyst=True)
+            is_due = is_analyst and self._assignment != early
+            return self._load(early, WorkerStage.ADMITTING) if is_due else []
         if shared is not None or is_analyst:
             self.stage = WorkerStage.PROBING
             self._shared = shared

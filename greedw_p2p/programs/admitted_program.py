@@ -29,6 +29,10 @@ class AdmittedProgram(Program):
         """Make the passes of ``admit``, which need no reference; raises ProgramError."""
 
     @abstractmethod
+    def begin_analysis(self) -> None:
+        """Make the passes of ``verify`` after ``prepare_admission``. ``admit`` reports failures."""
+
+    @abstractmethod
     def admit(self, reference: bytes, host: ProgramHost) -> None:
         """Compare this process with the script's, unless it has passed; raises ProgramError."""
 

@@ -6,13 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from greedw_p2p.errors import Cause
-from greedw_p2p.ids import NO_CONTENT
+from greedw_p2p.ids import NO_CONTENT, NodeId
 from greedw_p2p.log.history import RunState
 from greedw_p2p.pending import effects as fx
 from greedw_p2p.pending import events as ev
 from greedw_p2p.pending import origin
 from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.pending.node import PendingNode
+from greedw_p2p.pending.worker import PendingWorker
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.pending.world import SECOND_US, World, findings_of, spec_of
 from greedw_p2p.wire.pending_messages import (
@@ -72,18 +73,34 @@ class Desk:
         return next((one for one in reversed(self.effects) if isinstance(one, kind)), None)
 
 
-def test_first_admitted_member_analyzes_although_another_finished_its_set_up_first():
+def test_first_member_with_its_set_up_analyzes_however_long_the_reference_takes():
     desk = Desk(offer=replace(OFFER, is_observing=True))
-    desk.answer(1, WorkerStage.WAITING)
-    desk.call(1)
-    desk.answer(2, WorkerStage.WAITING)
-    desk.call(offer=OFFER)
-    desk.answer(1, WorkerStage.ADMITTING)
+    desk.answer(1, WorkerStage.SETTING_UP)
     assert desk.last(fx.SendPending).message.analyst is None
-    desk.answer(2, WorkerStage.ADMITTED)
-    assert desk.last(fx.SendPending).message.analyst == desk.members[2].node
+    desk.answer(2, WorkerStage.WAITING)
+    desk.answer(1, WorkerStage.WAITING)
+    desk.answer(2, WorkerStage.ADMITTING)
+    desk.call(600)
+    desk.call(offer=OFFER)
+    desk.answer(1, WorkerStage.ADMITTED)
+    analysts = {one.message.analyst for one in desk.effects if isinstance(one, fx.SendPending)}
+    assert analysts == {None, desk.members[2].node}
     desk.answer(2, WorkerStage.OPENING, analysis=ANALYSIS)
     assert desk.last(fx.SendPending).message.analysis == ANALYSIS
+
+
+@pytest.mark.parametrize("is_analyst", [False, True])
+def test_only_the_analyst_works_before_the_reference_and_only_once(is_analyst):
+    worker = PendingWorker()
+    observing = fx.Assignment(replace(OFFER, is_observing=True), NodeId("00"))
+    requests = []
+    for _ in range(4):
+        if effects := worker.advance(observing, None, is_analyst=is_analyst):
+            requests += effects
+            worker.record(ev.SetUpFinished())
+    early = [fx.RunSetUp(replace(observing, is_analyst=True))] * is_analyst
+    assert requests == [fx.RunSetUp(observing), *early]
+    assert worker.stage is WorkerStage.WAITING
 
 
 def test_origin_analyzes_at_once_when_its_script_has_stopped_for_the_hand_over():

@@ -82,6 +82,28 @@ def test_start_keeps_to_its_budget_of_passes_and_searches(pair, events, start_gr
     events.assert_result_of_python("trainer")
 
 
+def test_analysis_begins_before_the_script_has_its_reference(pair, events, start_greedw):
+    words = *events.option, "counted.py", "out", "trainer", "late-reference"
+
+    own, output = run_with_hand_over(start_greedw, pair, *words, limit_s=WAIT_S)
+
+    assert "warning" not in output
+    assert events.first_share(own, "b")
+    assert events.count_until(events.end_of(own), "b pass") <= 16, events
+    events.assert_result_of_python("trainer")
+
+
+def test_analysis_that_fails_before_the_reference_keeps_the_script_alone(
+    pair, events, start_greedw
+):
+    words = *events.option, "counted.py", "out", "trainer", "late-reference", "other-gradient"
+
+    with pytest.raises(AssertionError, match="first gradient differs from the script's own"):
+        run_with_hand_over(start_greedw, pair, *words, limit_s=WAIT_S)
+
+    events.assert_result_of_python("trainer", "other-gradient")
+
+
 def test_file_that_only_the_first_step_reads_is_sent(pair, events, start_greedw):
     Path("factor.bin").write_text("0.5")
     words = *events.option, "counted.py", "out", "loop", "late-file"

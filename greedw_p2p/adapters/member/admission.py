@@ -12,17 +12,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from greedw_p2p.adapters.checks.failed_checks import attempt, overridable
+from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt, overridable
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.recipes.checked_outcome import CheckedOutcome, compute_outcome
 from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.adapters.recipes.recipe_summary import ModelValues, RecipeSummary
 from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.program_errors import is_out_of_memory
 from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.programs.host import ProgramHost
 from greedw_p2p.pytorch.devices import Device, describe_device, wait_for_failed_backward
-from greedw_p2p.pytorch.summaries import summarize
 from greedw_p2p.pytorch.tensors import torch
 from greedw_p2p.shipping.packages import read_package_list, version_mismatches
 
@@ -37,6 +36,8 @@ class Admission(NamedTuple):
 
     outcome: CheckedOutcome
     headroom: float
+    model: ModelValues | None = None
+    """The model's values at that time. A worker thread needs none."""
 
 
 def admit(
@@ -48,10 +49,12 @@ def admit(
 ) -> Admission:
     """Raise AdmissionError unless a recipe in its initial state is the script's."""
     summary.check_structure(recipe)
-    summary.check_samples(recipe)
+    if prepared is None:
+        summary.check_samples(recipe)
     admission = prepared or _measure(recipe, host)
+    assert admission.model is not None, "the worker has its own model"
     with overridable(warn if summary.ignores_checks else None):
-        summary.check_values(recipe, admission.outcome)
+        summary.check_values(recipe, admission.outcome, admission.model)
     return admission
 
 
@@ -60,10 +63,12 @@ def prepare_admission(
 ) -> Admission | None:
     """Compute a worker's side of ``admit`` before the reference exists. ``admit`` repeats failures.
 
-    The recipe and ``summarize`` keep the results that are not returned.
+    The recipe keeps the results that are not returned. The analysis may then run the hooks of the
+    script's first step, whose changes the reference lacks.
     """
+    if isinstance(attempt(summary.check_samples, recipe), Unknown):
+        return None
     admission = _measure(recipe, host)
-    summarize(one for one in recipe.module.parameters() if one.is_cpu and not one.requires_grad)
     if describe_device(recipe.device) == summary.device:
         attempt(lambda: recipe.first_probe)
     return admission if math.isfinite(admission.outcome.norm) else None
@@ -72,7 +77,7 @@ def prepare_admission(
 def _measure(recipe: Recipe, host: ProgramHost) -> Admission:
     outcomes: list[CheckedOutcome] = []
     headroom = host.measure_headroom(lambda: outcomes.append(compute_outcome(recipe, 0)))
-    return Admission(outcomes[0], headroom)
+    return Admission(outcomes[0], headroom, ModelValues.of(recipe))
 
 
 def platform_of(recipe: Recipe, directory: Path | None) -> int:

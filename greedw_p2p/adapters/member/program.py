@@ -126,6 +126,9 @@ class ScriptProgram(AdmittedProgram):
         self.platform = platform_of(recipe, self.directory)
         self._admission: Admission | None = None
         self._prepared: Admission | None = None
+        self._analysis_error: ProgramError | None = None
+        """The failure of ``begin_analysis``. It counts only if the script keeps this job."""
+
         self._worker_id = os.getpid()
         self._is_verified = self._is_step = False
         self._position, self._scale, self._is_whole_batch = BatchPosition(0, 0), 1.0, True
@@ -300,6 +303,18 @@ class ScriptProgram(AdmittedProgram):
             with leaving_member_out(), self.wrap_errors("the first step"):
                 self._prepared = prepare_admission(self._recipe, self._recipe_summary, host)
 
+    def begin_analysis(self) -> None:
+        """Make the passes of ``verify``, if the memory allows them. ``admit`` reports a failure."""
+        if self._prepared is None:
+            return
+        try:
+            with self.wrap_errors("the first step"):
+                fits = fits_whole_batches(self._recipe, self._prepared)
+            if fits:
+                self._check_first_step()
+        except ProgramError as error:
+            self._analysis_error = error
+
     def admit(self, reference: bytes, host: ProgramHost) -> None:
         """Compare this process with the script's, before it loads a state; raises ProgramError."""
         self._order.on_change = host.discard_prefetched
@@ -313,7 +328,10 @@ class ScriptProgram(AdmittedProgram):
             self._guard.forbid_reads(summary.unread_variables)
         if summary.value_names:
             self._layout = RowLayout(summary.value_names, summary.settings.accumulate)
-        self._admission = self._compare_with_script(host)
+        admission = self._compare_with_script(host)
+        if self._analysis_error is not None:
+            raise self._analysis_error
+        self._admission = admission
 
     def _compare_with_script(self, host: ProgramHost) -> Admission:
         with leaving_member_out(), self.wrap_errors("the first step"):
@@ -328,6 +346,11 @@ class ScriptProgram(AdmittedProgram):
 
     def verify(self) -> None:
         """Compare the recipe's gradient with the framework's, and find obstacles to splitting."""
+        self._check_first_step()
+        if not self.obstacle and self._layout is not None:
+            self.obstacle = self._layout.obstacle
+
+    def _check_first_step(self) -> None:
         if self._is_verified:
             return
         with self.wrap_errors("the first step"):
@@ -340,8 +363,6 @@ class ScriptProgram(AdmittedProgram):
             with overridable(warn):
                 check_first_step(self._recipe, self._thread.compute_first_step, self._find_labels)
             self.obstacle = self._recipe.splitting_obstacle()
-            if not self.obstacle and self._layout is not None:
-                self.obstacle = self._layout.obstacle
         self._is_verified = True
 
     def verify_partly(self) -> None:

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
@@ -60,6 +60,18 @@ class StepReference(Record, frozen=True):
     outcome: CheckedOutcome | None
     dropout: float
     unread_variables: tuple[str, ...] | None = None
+
+
+class ModelValues(NamedTuple):
+    """A worker's values for the fields ``parameters`` and ``dropout`` of a ``RecipeSummary``."""
+
+    parameters: WeightSummary
+    dropout: float
+
+    @classmethod
+    def of(cls, recipe: Recipe) -> Self:
+        """Summarize a recipe's model."""
+        return cls(summarize(recipe.module.parameters()), _dropout_of(recipe.model))
 
 
 class RecipeSummary(Record, frozen=True):
@@ -208,20 +220,20 @@ class RecipeSummary(Record, frozen=True):
         if difference > fingerprint.ROUNDING_TOLERANCE:
             raise errors[0] if errors else _samples_error()
 
-    def check_values(self, recipe: Recipe, outcome: CheckedOutcome) -> None:
+    def check_values(self, recipe: Recipe, outcome: CheckedOutcome, model: ModelValues) -> None:
         """Raise CheckError if a recipe has other initial weights, losses or gradients.
 
-        ``outcome`` is the recipe's own.
+        ``outcome`` and ``model`` are the recipe's own.
         """
         if not recipe.first_call.is_repeatable:
             raise _repetition_error(recipe)
-        own = summarize(recipe.module.parameters())
+        own = model.parameters
         is_cast = own.is_cast_of(self.parameters)
         if not (is_cast or math.isclose(own.projection, self.weights, abs_tol=_WEIGHTS_TOLERANCE)):
             raise _difference_error("its initial weights differ", _ValueDifferenceError)
         if self.outcome is None:  # earlier releases have seeded their probes in other ways
             return
-        if abs(_dropout_of(recipe.model) - self.dropout) > ROUNDING:
+        if abs(model.dropout - self.dropout) > ROUNDING:
             raise _difference_error("its dropout rates differ", _ValueDifferenceError)
         has_outcome = math.isfinite(self.outcome.loss)
         is_alike = not is_cast and describe_device(recipe.device) == self.device

@@ -3,11 +3,13 @@
 It sends these events to the abstract socket EVENTS. A fixed time per sample stands for a GPU. On
 the test device, ``small-member`` gives the machine ``gpu-small`` too little memory for a batch, and
 ``full`` leaves no room for a worker. With ``late-file``, the loss is the first to read a file.
+With ``late-reference``, the script's first step lasts until a member has taken the framework's.
 """
 
 import os
 import socket
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -63,10 +65,32 @@ def is_done(number):
     return str(number) in OPTIONS or (bool(EVENTS) and number % 4 == 0)
 
 
+def meet_at_first_step():
+    """Let the script wait for the socket that a member binds at the same place."""
+    channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    address = f"\0{EVENTS}-first-step"
+    if PROCESS != "script":
+        channel.bind(address)
+        channel.detach()
+        return
+    deadline_s = time.monotonic() + 240
+    with channel:
+        while channel.connect_ex(address):
+            if time.monotonic() > deadline_s:
+                raise SystemExit("no member has taken the first step")
+            time.sleep(0.05)
+
+
 def train_with_trainer():
     from transformers import Trainer, TrainerCallback, TrainingArguments  # noqa: PLC0415
 
     class Steps(TrainerCallback):
+        def on_pre_optimizer_step(self, args, state, control, **_):
+            if "late-reference" in OPTIONS and not state.global_step:
+                meet_at_first_step()
+            if "other-gradient" in OPTIONS:
+                model.net[0].weight.grad.neg_()
+
         def on_step_end(self, args, state, control, **_):
             control.should_training_stop = is_done(state.global_step)
 

@@ -93,5 +93,9 @@ class PendingLoader:
         is_offered = request.program == assignment.offer.program.hex()
         if not isinstance(options, ProgramOptions) or not is_offered:
             raise DaemonError("its request does not name the offered program")
-        is_submitter = assignment.origin == self._services.me.node
-        return request, replace(options, is_submitter=is_submitter, is_timed=assignment.is_timed)
+        return request, replace(
+            options,
+            is_submitter=assignment.origin == self._services.me.node,
+            is_timed=assignment.is_timed,
+            is_analyst=assignment.is_analyst,
+        )
