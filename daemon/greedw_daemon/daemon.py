@@ -66,7 +66,7 @@ from greedw_daemon.system.suspend import SuspendInhibitor
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.system.throttle import CpuThrottle, read_busy_times
 from greedw_daemon.upgrading.installation import installation_of_process
-from greedw_daemon.whole_runs.suspend_check import suspend_warnings
+from greedw_daemon.whole_runs.host.suspend_check import suspend_warnings
 from greedw_daemon.worker.hosting.process import inherited_variables
 from greedw_daemon.worker.resources import threads_per_node
 from greedw_p2p.config import Address

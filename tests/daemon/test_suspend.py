@@ -15,7 +15,7 @@ import pytest
 from greedw_cli.diagnosis import suspend as diagnosis
 from greedw_daemon.system import suspend
 from greedw_daemon.system.suspend import SuspendInhibitor, SuspendLock
-from greedw_daemon.whole_runs import suspend_check
+from greedw_daemon.whole_runs.host import suspend_check
 from tests.support.inhibitors import Inhibitors
 
 

@@ -13,7 +13,7 @@ from uv import find_uv_bin
 from greedw_cli.scripts.command.background import note_unused_environment
 from greedw_cli.scripts.command.whole.commands import interpret
 from greedw_daemon.programs.environments.cache import site_directory_of
-from greedw_daemon.whole_runs.missing_module import missing_module_remedy
+from greedw_daemon.whole_runs.host.missing_module import missing_module_remedy
 from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.declared_requirements import read_declaration

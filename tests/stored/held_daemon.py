@@ -14,13 +14,14 @@ import runpy
 import sys
 from pathlib import Path
 
-from greedw_daemon.whole_runs import delivery, service, staging
+from greedw_daemon.whole_runs import service
 from greedw_daemon.whole_runs.context import CONTENTS_NAME
 from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run
-from greedw_daemon.whole_runs.hosting import RunHost
-from greedw_daemon.whole_runs.preparation import RunPreparer
-from greedw_daemon.whole_runs.result_download import ResultDownload
-from greedw_daemon.whole_runs.sending import RunSender
+from greedw_daemon.whole_runs.host.hosting import RunHost
+from greedw_daemon.whole_runs.host.preparation import RunPreparer
+from greedw_daemon.whole_runs.origin import delivery, staging
+from greedw_daemon.whole_runs.origin.result_download import ResultDownload
+from greedw_daemon.whole_runs.origin.sending import RunSender
 from greedw_p2p.whole_runs import origin
 
 RENAMES = 2

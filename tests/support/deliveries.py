@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from greedw_daemon.whole_runs import delivery
-from greedw_daemon.whole_runs.delivery_records import read_missing
 from greedw_daemon.whole_runs.directories import SentFiles
+from greedw_daemon.whole_runs.origin import delivery
+from greedw_daemon.whole_runs.origin.delivery_records import read_missing
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
 from greedw_p2p.record import pack
 

@@ -10,16 +10,17 @@ import pytest
 from msgspec.structs import replace
 
 from greedw_daemon.store.server import file_key
-from greedw_daemon.whole_runs import collection, hosting, result_choice, sparse_files, workspace
+from greedw_daemon.whole_runs import result_choice, sparse_files
 from greedw_daemon.whole_runs.activity import ActivityFile
 from greedw_daemon.whole_runs.context import CONTENTS_NAME, LIST_NAME, served_as
 from greedw_daemon.whole_runs.directories import HostedFiles, SentFiles
-from greedw_daemon.whole_runs.end_space import EndSpace
 from greedw_daemon.whole_runs.expected_files import ExpectedFiles
+from greedw_daemon.whole_runs.host import collection, hosting, workspace
+from greedw_daemon.whole_runs.host.end_space import EndSpace
+from greedw_daemon.whole_runs.host.write_log import read_write_log
+from greedw_daemon.whole_runs.origin.result_download import ResultDownload
+from greedw_daemon.whole_runs.origin.unfetched import read_fetched
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState, WholeCommand
-from greedw_daemon.whole_runs.result_download import ResultDownload
-from greedw_daemon.whole_runs.unfetched import read_fetched
-from greedw_daemon.whole_runs.write_log import read_write_log
 from greedw_p2p.limits import MIB, PATH_DEPTH_MAX
 from greedw_p2p.record import pack
 from greedw_p2p.shipping.bundle import digest_of

@@ -13,11 +13,15 @@ from msgspec.structs import replace
 
 from greedw_daemon.store.local import NoRoomError
 from greedw_daemon.store.server import file_key
-from greedw_daemon.whole_runs import live_copy, live_files, live_offers, live_scan
 from greedw_daemon.whole_runs.context import CONTENTS_NAME, LIST_NAME, served_as
 from greedw_daemon.whole_runs.directories import HostedFiles, SentFiles, program_files
+from greedw_daemon.whole_runs.host import live_offers, live_scan
 from greedw_daemon.whole_runs.live_rules import NEWEST_LIST, NEWEST_LIST_NAME, live_state, log_name
-from greedw_daemon.whole_runs.lost_hosts import silent_host_wait
+from greedw_daemon.whole_runs.origin import live_copy, live_files
+from greedw_daemon.whole_runs.origin.lost_hosts import silent_host_wait
+from greedw_daemon.whole_runs.origin.result_download import ResultDownload
+from greedw_daemon.whole_runs.origin.run_view import complete_view, extend_output_log
+from greedw_daemon.whole_runs.origin.staging import StagingArea
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
     PATHS_FILE,
@@ -26,9 +30,6 @@ from greedw_daemon.whole_runs.path_lists import (
     PathState,
     WholeCommand,
 )
-from greedw_daemon.whole_runs.result_download import ResultDownload
-from greedw_daemon.whole_runs.run_view import complete_view, extend_output_log
-from greedw_daemon.whole_runs.staging import StagingArea
 from greedw_p2p.errors import MalformedMessageError, PeerError
 from greedw_p2p.programs.marked_lines import LineKind, marked
 from greedw_p2p.record import pack

@@ -18,7 +18,7 @@ from greedw_daemon.whole_runs.directories import (
     read_host_queue,
     read_sent_run,
 )
-from greedw_daemon.whole_runs.spare_files import unlisted_files
+from greedw_daemon.whole_runs.host.spare_files import unlisted_files
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.whole_runs.records import HostPhase
 from greedw_p2p.whole_runs.sent_run import SentPhase

@@ -8,8 +8,12 @@ from msgspec.structs import replace
 
 from greedw_daemon.control import whole_run_calls as calls
 from greedw_daemon.control.call import CallRoute, EmptyReply
+from greedw_daemon.whole_runs.origin.training_hosts import (
+    check_machines,
+    check_ranked,
+    forbidden_host,
+)
 from greedw_daemon.whole_runs.status import is_idle
-from greedw_daemon.whole_runs.training_hosts import check_machines, check_ranked, forbidden_host
 from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.errors import DaemonError, Exit, PeerError
 from greedw_p2p.ids import NodeId

@@ -16,9 +16,9 @@ from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.whole_runs.context import WholeRunContext
 from greedw_daemon.whole_runs.directories import SentFiles
-from greedw_daemon.whole_runs.gpu_requests import GpuRequests
-from greedw_daemon.whole_runs.hosting import RunHost
-from greedw_daemon.whole_runs.sending import RunKinship, RunSender
+from greedw_daemon.whole_runs.host.hosting import RunHost
+from greedw_daemon.whole_runs.origin.gpu_requests import GpuRequests
+from greedw_daemon.whole_runs.origin.sending import RunKinship, RunSender
 from greedw_daemon.whole_runs.status import (
     ended_status,
     gpu_status,

@@ -15,8 +15,8 @@ from greedw_daemon.runs.status import (
     duration_text,
     idle_gpu_text,
 )
-from greedw_daemon.whole_runs.delivery_records import read_missing
 from greedw_daemon.whole_runs.directories import SentFiles
+from greedw_daemon.whole_runs.origin.delivery_records import read_missing
 from greedw_p2p.ids import NodeId
 from greedw_p2p.log.history import RunState
 from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts

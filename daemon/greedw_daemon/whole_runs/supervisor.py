@@ -28,18 +28,22 @@ if __name__ == "__main__":
 from greedw_daemon.cluster.state_files import is_disk_full, sync_directory, write_file
 from greedw_daemon.runs.termination import KILL_WAIT_S
 from greedw_daemon.system.suspend import SuspendLock
-from greedw_daemon.whole_runs.collection import ResultCollector
-from greedw_daemon.whole_runs.command_process import HostedCommand, processes_of, signal_processes
-from greedw_daemon.whole_runs.command_setup import CommandSetup
 from greedw_daemon.whole_runs.directories import HostedFiles, program_files, read_submission
-from greedw_daemon.whole_runs.end_space import EndSpace
-from greedw_daemon.whole_runs.gpu_check import RepeatedGpuCheck
-from greedw_daemon.whole_runs.input_watch import create_use_log
-from greedw_daemon.whole_runs.missing_module import missing_module_remedy
+from greedw_daemon.whole_runs.host.collection import ResultCollector
+from greedw_daemon.whole_runs.host.command_process import (
+    HostedCommand,
+    processes_of,
+    signal_processes,
+)
+from greedw_daemon.whole_runs.host.command_setup import CommandSetup
+from greedw_daemon.whole_runs.host.end_space import EndSpace
+from greedw_daemon.whole_runs.host.gpu_check import RepeatedGpuCheck
+from greedw_daemon.whole_runs.host.input_watch import create_use_log
+from greedw_daemon.whole_runs.host.missing_module import missing_module_remedy
+from greedw_daemon.whole_runs.host.workspace import StoppedError, Workspace
 from greedw_daemon.whole_runs.path_lists import PathList
 from greedw_daemon.whole_runs.remembered_paths import RememberedPaths
 from greedw_daemon.whole_runs.result_choice import droppable, halved
-from greedw_daemon.whole_runs.workspace import StoppedError, Workspace
 from greedw_p2p.errors import NO_ROOM_HINT, GreedwError, StateDirError
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.shipping.bundle import UNPACKED_BYTES_MAX, digest_of

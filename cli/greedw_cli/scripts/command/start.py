@@ -29,7 +29,7 @@ from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.run_events import ScriptExited
-from greedw_daemon.whole_runs.command_text import masked_line
+from greedw_daemon.whole_runs.origin.command_text import masked_line
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
 from greedw_p2p.shipping.start_variables import encode_start_variables

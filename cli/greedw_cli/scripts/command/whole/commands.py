@@ -47,8 +47,12 @@ from greedw_daemon.control.whole_run_calls import (
 from greedw_daemon.runs.run_output import shortened
 from greedw_daemon.runs.status import RunStatus, idle_gpu_text
 from greedw_daemon.whole_runs.directories import program_files, read_sent_run
+from greedw_daemon.whole_runs.origin.staging import (
+    finish_interrupted,
+    interrupted_plans,
+    locked_project,
+)
 from greedw_daemon.whole_runs.path_lists import SharedTraining
-from greedw_daemon.whole_runs.staging import finish_interrupted, interrupted_plans, locked_project
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import JobId
 from greedw_p2p.log.history import RunState

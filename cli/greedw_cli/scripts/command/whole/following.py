@@ -19,10 +19,10 @@ from greedw_daemon.control.whole_run_calls import (
     RunAction,
     WholeRunWait,
 )
-from greedw_daemon.whole_runs.delivery import deliver
-from greedw_daemon.whole_runs.delivery_records import read_missing
 from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, sent_run_ids, size_of
-from greedw_daemon.whole_runs.order_check import may_be_delivered
+from greedw_daemon.whole_runs.origin.delivery import deliver
+from greedw_daemon.whole_runs.origin.delivery_records import read_missing
+from greedw_daemon.whole_runs.origin.order_check import may_be_delivered
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import SWEEP_S

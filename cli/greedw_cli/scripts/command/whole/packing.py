@@ -30,8 +30,8 @@ from greedw_daemon.control.whole_run_calls import ListedHost
 from greedw_daemon.system.file_systems import directory_identity
 from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.system.standard_input import has_input
-from greedw_daemon.whole_runs.command_text import masked_line
 from greedw_daemon.whole_runs.hidden_entries import may_be_result
+from greedw_daemon.whole_runs.origin.command_text import masked_line
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
     LISTINGS_FILE,

@@ -1,0 +1,267 @@
+"""Makes results of the files that a command has written outside the project's copy.
+
+Such a file stays on the host, and a copy of it comes home. If the host sees the user's own
+directory, the file is already at its path, and only has to lose the root of the project's copy.
+
+A command's *absolute paths* are those of its source and its arguments that were not sent. Other
+programs may write below them too, so a changed file counts only if
+
+- it is such a path, or the command's Python has written it;
+- it is in a directory that the command's Python has created, or asked for; or
+- it is in such a path, and has a format that native code writes, as ``torch.save`` does.
+
+Caches never count. The origin accepts no result at any other path, so a file that Python has
+written there fails the run, unless it is temporary, hidden, a log or a part of a cache.
+
+Small files are copied first. One that cannot be copied stays at its path, and fails the run.
+
+All functions and methods block.
+"""
+
+import errno
+import filecmp
+import os
+import re
+import shutil
+import stat
+import tempfile
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from greedw_daemon.runs.run_output import shortened
+from greedw_daemon.store.project_copies import excess_in
+from greedw_daemon.system.file_systems import directory_identity
+from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_daemon.whole_runs.hidden_entries import is_cache
+from greedw_daemon.whole_runs.host.end_space import LIST_BYTES_MAX
+from greedw_daemon.whole_runs.host.translation import PathTranslator
+from greedw_daemon.whole_runs.host.write_log import LoggedWrites
+from greedw_daemon.whole_runs.path_lists import WholeCommand
+from greedw_daemon.whole_runs.result_choice import (
+    BLOCK_BYTES,
+    STOP_REASON,
+    small_first,
+    without_room,
+)
+from greedw_daemon.whole_runs.result_kinds import TEMPORARY_DIRECTORIES, is_log
+from greedw_daemon.whole_runs.sparse_files import copy_sparse
+from greedw_p2p.interception.caches import cache_directories
+from greedw_p2p.limits import MIB
+from greedw_p2p.shipping.exclusions import is_environment
+from greedw_p2p.shipping.file_layout import is_below, is_within
+from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
+
+_MACHINE_DIRECTORIES: Final = ("/etc", "/run", "/usr")
+_OF_TOOL: Final = re.compile(
+    r"caches?_*/|/(models|datasets)--|-packages/|\.(cache|lock|pid|pyc)\Z", re.IGNORECASE
+)
+_NATIVE_FORMAT: Final = re.compile(
+    r".*\.(pth?|ckpt|tar|bin|safetensors|h5|hdf5|keras|onnx|ubj|cbm|model|parquet|png|jpe?g|mp4)"
+)
+_ENTRIES_MAX: Final = 10_000
+"""A larger directory has samples."""
+
+_NAME_CHARS_MAX: Final = 200
+_TRANSLATED_BYTES_MAX: Final = 64 * MIB
+"""A larger file is a model or a data set, and is not searched for paths."""
+
+
+class _Failure(NamedTuple):
+    own: str
+    name: str
+    reason: str
+
+
+class HostFiles:
+    """The host's own files of one ended attempt.
+
+    ``sizes`` has the size of each file that has become a result.
+    """
+
+    def __init__(
+        self, files: HostedFiles, root: str, command: WholeCommand, is_stopped: Callable[[], bool]
+    ) -> None:
+        """Once the attempt ``is_stopped``, no further bytes are copied."""
+        self.sizes: Final[dict[bytes, int]] = {}
+        self._problems: list[str] = []
+        self._results: dict[bytes, str] = {}
+        self._failures: list[_Failure] = []
+        self._is_stopped = is_stopped
+        self._files = files
+        self._root = root
+        self._command = command
+        self._paths = PathTranslator(root, command)
+        self._draft = files.path / "draft"
+        self._excluded = {os.path.realpath(files.state_dir), *cache_directories([]).named}
+
+    @property
+    def problem(self) -> str:
+        """The reasons why results are missing; empty if none is."""
+        return "; ".join((*map(self._describe, self._failures[:1]), *self._problems))
+
+    def add_result(self, own: str, name: str) -> None:
+        """Choose one of the host's files for ``copy_results``."""
+        if excess := excess_in(os.fsencode(name)) or excess_in(os.fsencode(own)):
+            self._failures.append(_Failure(own, name, excess))
+        else:
+            self._results[os.fsencode(name)] = own
+
+    def copy_results(self) -> None:
+        """Put the chosen files into the project's copy, and leave room for the list of results."""
+        costs = {name: BLOCK_BYTES + _disk_bytes(own) for name, own in self._results.items()}
+        free = shutil.disk_usage(self._files.path).free
+        room = free - min(free // 2, LIST_BYTES_MAX)
+        excess = set(without_room(costs, room, self._files.path))
+        for encoded in small_first(costs):
+            own, name = self._results[encoded], os.fsdecode(encoded)
+            with self._noting_failure(own, name):
+                if encoded in excess:
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                self._draft.unlink(missing_ok=True)
+                self.copy_file(own, str(self._draft))
+                os.makedirs(os.path.dirname(self._root + name), exist_ok=True)
+                os.rename(self._draft, self._root + name)
+                self.note_size(self._root + name, name)
+
+    def copy_file(self, source: str, target: str) -> None:
+        """Copy a regular file with its holes and its attributes; raises OSError."""
+        self._check_stop()
+        if os.path.isfile(source):  # a pipe would block
+            with open(target, "wb") as file:
+                copy_sparse(source, file, self._check_stop)
+            shutil.copystat(source, target)
+
+    @contextmanager
+    def noting_problem(self, subject: str) -> Generator[None]:
+        """Let a failed step fail the run, but not the later steps."""
+        try:
+            yield
+        except (OSError, RecursionError) as error:  # a chain of links can be too long
+            self._problems.append(f"{subject} cannot be collected there: {error}")
+
+    def note_size(self, path: str, name: str) -> None:
+        """Record the size of a host's file, which shows whether a translation shifts its rows."""
+        with suppress(OSError):
+            self.sizes[os.fsencode(name)] = os.path.getsize(path)
+
+    def remove_root(self, own: str) -> None:
+        """Translate one of the user's own files. It keeps its inode, for other writers."""
+        if os.path.isdir(own):
+            return
+        with self._noting_failure(own, own):
+            nbytes, mark = os.path.getsize(own), os.fsencode(Path(self._root).parent.name)
+            if nbytes > _TRANSLATED_BYTES_MAX or mark not in Path(own).read_bytes():
+                return
+            draft = self._draft.with_suffix(Path(own).suffix)  # the name decides the format
+            shutil.copy2(own, draft)
+            self._paths.translate_result(bytes(draft), self._files.path)
+            if not filecmp.cmp(draft, own, shallow=False) and os.path.getsize(own) == nbytes:
+                shutil.copyfile(draft, own)
+
+    def collect_absolute_paths(self, writes: LoggedWrites, started_ns: int) -> None:
+        """Add the results at the command's absolute paths."""
+        for encoded, identity in self._command.absolute_paths.items():
+            top = os.fsdecode(encoded)
+            left = {
+                one for one in map(os.fsdecode, self._command.host_paths) if is_within(one, top)
+            }
+            is_users_own = identity in map(directory_identity, (top, *map(str, Path(top).parents)))
+            for path in sorted(set(self._candidates(top, writes))):
+                if not is_written(path, started_ns) or is_below(path, left):
+                    continue
+                if is_below(os.path.realpath(path), self._excluded):
+                    continue
+                if is_users_own:
+                    self.remove_root(path)
+                elif not _OF_TOOL.search(path, len(os.path.dirname(top))):
+                    self.add_result(path, path)
+
+    def check_unnamed(
+        self, written: Mapping[str, str], named: Iterable[str], started_ns: int
+    ) -> None:
+        """Note a ``problem`` if a result is at a path that the command does not name.
+
+        ``written`` has the host's path of each written file, by the script's spelling. ``named``
+        has the host's paths for the named entries of the home directory.
+        """
+        given = map(os.fsdecode, (*self._command.absolute_paths, *self._command.host_paths))
+        known = {*self._excluded, *map(os.path.realpath, (*given, *named))}
+        skipped = {*TEMPORARY_DIRECTORIES, tempfile.gettempdir(), *_MACHINE_DIRECTORIES}
+        for name, path in written.items():
+            if "/." in name or _OF_TOOL.search(name) or is_log(name) or is_below(name, skipped):
+                continue
+            if any(map(is_cache, name.split(os.sep))) or not is_written(path, started_ns):
+                continue
+            is_known = is_below(os.path.realpath(path), known)
+            if not (is_known or any(is_environment(str(one)) for one in Path(path).parents)):
+                self._problems.append(
+                    f"its result {name} stays on that machine, because the command does not name "
+                    'its directory. Spell that out in the source, as in "~/results" or '
+                    f'"/data/results". To leave such files there, list it in {IGNORE_FILE}'
+                )
+                return
+
+    @contextmanager
+    def _noting_failure(self, own: str, name: str) -> Generator[None]:
+        try:
+            yield
+        except FileNotFoundError:  # another program has removed it
+            pass
+        except OSError as error:
+            self._failures.append(_Failure(own, name, f"it cannot be copied ({error.strerror})"))
+            self._draft.unlink(missing_ok=True)  # the disk may be full
+
+    def _check_stop(self) -> None:
+        if self._is_stopped():
+            raise OSError(errno.ECANCELED, STOP_REASON)
+
+    def _describe(self, failure: _Failure) -> str:
+        name, count = failure.name, len(self._failures)
+        named = map(os.fsdecode, (*self._command.source_paths, *self._command.absolute_paths))
+        top = min((one for one in named if is_within(name, one)), key=len, default=name)
+        others = f" So do {count - 1:,} more." if count > 1 else ""
+        return (
+            f"its result {shortened(failure.own, _NAME_CHARS_MAX)} stays on that machine, because "
+            f"{failure.reason}.{others} To leave such files there, list {top} in {IGNORE_FILE}"
+        )
+
+    def _candidates(self, top: str, writes: LoggedWrites) -> Iterator[str]:
+        yield top
+        entries = _entries(top)
+        yield from filter(_NATIVE_FORMAT.fullmatch, entries) if self._command.is_python else entries
+        for path in (one for one in writes.sizes if is_within(one, top)):
+            yield path
+            yield from _entries(path)
+
+
+def is_written(path: str, started_ns: int) -> bool:
+    """Return whether a path is a file, or too deep a directory, that has changed since a time."""
+    with suppress(OSError):
+        status = os.lstat(path)
+        is_too_deep = stat.S_ISDIR(status.st_mode) and bool(excess_in(os.fsencode(path)))
+        return (stat.S_ISREG(status.st_mode) or is_too_deep) and status.st_ctime_ns > started_ns
+    return False
+
+
+def _disk_bytes(path: str) -> int:
+    with suppress(OSError):
+        status = os.lstat(path)
+        return min(status.st_size, status.st_blocks * 512)
+    return 0
+
+
+def _entries(directory: str) -> list[str]:
+    """Return the entries that belong to this account."""
+    with suppress(OSError), os.scandir(directory) as listing:
+        if len(entries := list(islice(listing, _ENTRIES_MAX))) < _ENTRIES_MAX:
+            return [entry.path for entry in entries if _is_own(entry)]
+    return []
+
+
+def _is_own(entry: os.DirEntry[str]) -> bool:
+    with suppress(OSError):
+        return entry.stat(follow_symlinks=False).st_uid == os.geteuid()
+    return False
