@@ -10,7 +10,7 @@ do not know the field reject the record, so adding one is a protocol change (CON
 
 import hashlib
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -35,6 +35,27 @@ def pack(record: Record) -> bytes:
     time.
     """
     return _encode(record)
+
+
+def pack_without_defaults(record: Record) -> bytes:
+    """Encode a record without the trailing fields that have their defaults, at every depth.
+
+    ``unpack`` reads the result, and so does a release that lacks only those fields.
+    """
+    return _encode(_without_defaults(record))
+
+
+def _without_defaults(value: object) -> object:
+    if isinstance(value, tuple):
+        return [_without_defaults(item) for item in cast("tuple[object, ...]", value)]
+    if not isinstance(value, Record):
+        return value
+    fields = list(msgspec.structs.astuple(value))
+    for default in reversed(value.__struct_defaults__):
+        if fields[-1] != default:
+            break
+        fields.pop()
+    return [_without_defaults(field) for field in fields]
 
 
 def unpack(data: bytes | memoryview, kind: type[RecordT]) -> RecordT:

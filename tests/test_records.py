@@ -13,7 +13,7 @@ from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import Ballot, Incarnation, MemberId, NodeId
 from greedw_p2p.limits import MEMBERS_MAX
-from greedw_p2p.record import DIGEST_BYTES, digest, pack, unpack
+from greedw_p2p.record import DIGEST_BYTES, Record, digest, pack, pack_without_defaults, unpack
 
 # msgpack has no type hints.
 _packb = cast("Callable[[object], bytes]", msgpack.packb)  # pyright: ignore[reportUnknownMemberType]
@@ -201,3 +201,31 @@ def test_member_is_found_by_node_id() -> None:
 def test_address_is_formatted_as_host_and_port() -> None:
     assert str(Address("127.0.0.1", 4790)) == "127.0.0.1:4790"
     assert str(Address("::1", 4790)) == "[::1]:4790"
+
+
+class OldPart(Record, frozen=True):
+    name: str
+    count: int = 0
+
+
+class NewPart(OldPart, frozen=True):
+    added: bytes = b""
+
+
+class OldWhole(Record, frozen=True):
+    parts: tuple[OldPart, ...] = ()
+
+
+class NewWhole(Record, frozen=True):
+    parts: tuple[NewPart, ...] = ()
+    added: bool = False
+
+
+@given(st.builds(NewWhole, st.tuples(st.builds(NewPart, count=..., added=...)), st.booleans()))
+def test_record_without_defaults_is_decoded_as_the_same_record(record: NewWhole) -> None:
+    assert unpack(pack_without_defaults(record), NewWhole) == record
+
+
+def test_earlier_release_reads_a_record_whose_new_fields_have_their_defaults() -> None:
+    packed = pack_without_defaults(NewWhole((NewPart("a"), NewPart("b", 2))))
+    assert unpack(packed, OldWhole) == OldWhole((OldPart("a"), OldPart("b", 2)))

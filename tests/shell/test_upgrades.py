@@ -235,7 +235,7 @@ def test_upgrade_keeps_a_running_job_on_both_members(pair, greedw):
 
 
 GATED_SCRIPT = """
-import pathlib, sys, time
+import pathlib, subprocess, sys, time
 
 case, gates = sys.argv[1], pathlib.Path(bytes.fromhex(sys.argv[2]).decode())
 results = pathlib.Path("results", case)
@@ -247,11 +247,11 @@ with (gates / "starts").open("a") as starts:
 while not (gates / "open").exists():
     time.sleep(0.05)
 (results / "last.txt").write_text(f"last result of {case}")
-print("after the gate")
+subprocess.run([sys.executable, "-c", "print('after the gate')"], check=True)
 """
 
 
-def test_upgrade_keeps_a_running_and_a_queued_whole_run(pair, greedw, tmp_path):
+def test_upgrade_keeps_a_running_and_a_queued_whole_run(pair, greedw, installed, tmp_path):
     cluster, upgrade = pair
     a = cluster.first
     project, gates, errors = tmp_path / "project", tmp_path / "gates", tmp_path / "errors.txt"
@@ -281,6 +281,8 @@ def test_upgrade_keeps_a_running_and_a_queued_whole_run(pair, greedw, tmp_path):
             detach = [*run, "--detach", "train.py", "queued", address]
             queued = subprocess.check_output(detach, timeout=TRAIN_S, **options).strip()
             wait_for_states("running", "queued")
+            hook = installed / "greedw_daemon" / "whole_runs" / "startup" / "sitecustomize.py"
+            hook.write_text(f"{hook.read_text()}print('new hook')\n")
             upgrade()
             wait_for_states("running", "queued")
             cluster.wait_for(lambda: list(a.state_dir.glob("sent/*/*/link")), TRAIN_S, "the view")
@@ -299,7 +301,8 @@ def test_upgrade_keeps_a_running_and_a_queued_whole_run(pair, greedw, tmp_path):
         for name in ("first", "last")
     }
     result = greedw("run", "--attach", queued, "--state-dir", a.state_dir)
-    assert (result.code, result.out) == expected, result
+    assert result.code == 0, result
+    assert result.out == "new hook\nbefore the gate\nnew hook\nafter the gate\n"
 
 
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")

@@ -8,10 +8,12 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from greedw_daemon.configuration.settings import DAY_S, DAYS_MAX
 from greedw_daemon.harness.cluster import LocalCluster
+from greedw_daemon.whole_runs.directories import sent_record_path
 from tests.shell.conftest import CommandResult, closing
 
 from .archives import unpack
@@ -193,3 +195,22 @@ def assert_resume_recovers_stray(sample, code=0):
     recovered = f"greedw-runs/{sample.ids['failed']}.2/recovered/artifacts/stray/artifact.txt"
     assert (sample.project / recovered).read_text() == STRAY_TEXT
     assert recovered in result.err
+
+
+def test_records_keep_the_fields_that_an_attached_command_of_the_last_release_knows(
+    tmp_path,
+):
+    previous = SAMPLES[0]
+    stored = unpack(previous, tmp_path / "stored")
+    (tmp_path / "opened").mkdir()
+    with opened(previous, tmp_path / "opened") as sample:
+        for run in sample.ids.values():
+            paths = (sent_record_path(top / ORIGIN, run) for top in (stored, sample.directory))
+            before, after = (msgspec.msgpack.decode(path.read_bytes()) for path in paths)
+            assert not added_fields(before, after)
+
+
+def added_fields(before, after):
+    """Return the further fields of a run, of its order and of that order's submission."""
+    pairs = (before, after), (before[0], after[0]), (before[0][1], after[0][1])
+    return [field for old, new in pairs for field in new[len(old) :]]

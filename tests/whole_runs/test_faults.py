@@ -5,10 +5,15 @@ import os
 import signal
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.control import calls
+from greedw_daemon.whole_runs.directories import read_sent_run, sent_record_path
+from greedw_p2p.errors import Exit
 from tests.runs.conftest import enlarge_disk, small_disk
+from tests.whole_runs.conftest import WAIT_S
 
 pytestmark = pytest.mark.slow
 
@@ -155,3 +160,21 @@ def test_full_disk_at_home_is_explained_and_loses_nothing(own_office, monkeypatc
         assert office.greedw("run", "--attach", run).code == 0
         assert Path("model").read_text() == "x" * 3_000_000
         assert Path("greedw-runs", run, "replaced/model").read_text() == "earlier"
+
+
+def test_attached_command_advises_no_deletion_after_a_newer_daemon_has_stored_its_run(office):
+    attached = office.start("run", "--on", "desk", "train.py", "gate('a'); write('model', 'm')")
+    office.reach("a")
+    run = office.laptop.status()["runs"][-1]["id"]
+    office.wait_for(run, "running")
+    assert any("has started on desk" in line for line in attached.stderr)
+    stored = read_sent_run(office.laptop.state_dir, run)
+    newer = msgspec.msgpack.encode([*msgspec.structs.astuple(stored), "new field"])
+    write_file(sent_record_path(office.laptop.state_dir, run), newer)
+    _, error = attached.communicate(timeout=WAIT_S)
+    assert attached.returncode == Exit.INCOMPATIBLE
+    assert f"greedw run --attach {run}" in error
+    assert "delete" not in error
+    office.open("a")
+    office.wait_for(run, "finished")
+    assert Path("model").read_text() == "m"

@@ -10,6 +10,7 @@ from typing import Final
 
 from uv import find_uv_bin
 
+from greedw_daemon import whole_runs
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.runs.record import Hosting, RunRecord
 from greedw_daemon.whole_runs.directories import HostedFiles, read_listings
@@ -24,7 +25,6 @@ from greedw_p2p.shipping.start_variables import encode_start_variables, with_sta
 from greedw_p2p.whole_runs.records import Submission
 
 _TRAINING_MODULE: Final = "greedw_cli.scripts.command.hosted_training"
-_STARTUP_DIRECTORY: Final = str(Path(__file__).absolute().parents[1] / "startup")
 _LISTINGS_VARIABLE: Final = "_GREEDW_LISTINGS"
 
 _WRAPPER: Final = """\
@@ -51,12 +51,14 @@ class CommandSetup:
         self._paths = paths
         # A restarted script must have the path of its first start.
         self._programs = program.with_name("bin")
+        # The package's path leads to the stored build, if the supervisor has one.
+        self._startup = os.path.abspath(os.path.join(whole_runs.__path__[0], "startup"))
         self._listings = files.path / "listings"
         self._watched = files.path / "watched"
 
     def write_programs(self, python: str) -> None:
         """Make ``python`` and the origin's console scripts use the run's interpreter."""
-        quoted = {"startup": shlex.quote(_STARTUP_DIRECTORY), "python": shlex.quote(python)}
+        quoted = {"startup": shlex.quote(self._startup), "python": shlex.quote(python)}
         wrapper = os.fsencode(_WRAPPER.format(**quoted))
         programs = {
             os.path.basename(os.fsdecode(name)): b"#!/usr/bin/env python\n" + source
@@ -106,7 +108,7 @@ class CommandSetup:
         modules = [self._paths.root + os.fsdecode(one) for one in self._command.search_path]
         if (metadata := self._program / METADATA_DIRECTORY).exists():
             modules.append(str(metadata))
-        entries = _STARTUP_DIRECTORY, given.get("PYTHONPATH"), *modules, os.getenv("PYTHONPATH")
+        entries = self._startup, given.get("PYTHONPATH"), *modules, os.getenv("PYTHONPATH")
         variables["PYTHONPATH"] = os.pathsep.join(filter(None, entries))
         variables[_LISTINGS_VARIABLE] = str(self._listings)
         variables[WATCHED_VARIABLE] = str(self._watched)

@@ -52,7 +52,7 @@ from greedw_p2p.errors import (
 )
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.limits import LATE_STOP_S, MIB
-from greedw_p2p.record import DIGEST_BYTES, pack
+from greedw_p2p.record import DIGEST_BYTES, pack, pack_without_defaults
 from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
 from greedw_p2p.whole_runs.placement import KnownHosts
 from greedw_p2p.whole_runs.records import (
@@ -298,7 +298,8 @@ class RunSender:
             remove_tree(self._files(before).files)
         path = sent_record_path(state_dir, run.id)
         make_parents(path.parent)
-        Reserve(state_dir).write_file(path, pack(run))
+        # A command that was attached before an upgrade still reads this file.
+        Reserve(state_dir).write_file(path, pack_without_defaults(run))
         if run.is_finished:
             store.release(sent_pin_owner(run.id))
         else:

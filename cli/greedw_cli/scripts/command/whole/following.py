@@ -102,7 +102,7 @@ class WholeRunFollower(Follower):
         return self._files.outputs
 
     def _has_ended(self) -> bool:
-        return self._read().phase is SentPhase.ENDED
+        return self._read_again().phase is SentPhase.ENDED
 
     def _interrupt(self) -> None:
         self._client.send(ChangeWholeRun(self._id, RunAction.INTERRUPT))
@@ -115,8 +115,15 @@ class WholeRunFollower(Follower):
             raise DaemonError(f"the run {self._id} has been removed from this machine")
         return run
 
+    def _read_again(self) -> SentRun:
+        try:
+            return self._read()
+        except StateDirError as error:  # a new command reports a record that is really damaged
+            problem = "this command can no longer read the run's record, as after an upgrade"
+            raise self._interruption(problem, Exit.INCOMPATIBLE) from error
+
     def _update(self) -> SentRun:
-        run = self._run = self._read()
+        run = self._run = self._read_again()
         if SentPhase.OFFERED <= run.phase < SentPhase.ENDED:
             for _, reason in run.refusals[self._refusals_shown :]:
                 print_stderr(f"warning: {reason}")
@@ -247,7 +254,7 @@ class WholeRunFollower(Follower):
             self._show("greedwd on this machine")
             return None
         self._reached_s = now_s
-        if wait.disk_error and self._read().phase is self._run.phase is SentPhase.FETCHING:
+        if wait.disk_error and self._read_again().phase is self._run.phase is SentPhase.FETCHING:
             problem = f"the results stay on {self._run.host_name} for now: {wait.disk_error}"
             raise self._interruption(problem, Exit.FAILED)
         if wait.is_host_absent and self._output is not None and os.isatty(2):
