@@ -30,6 +30,9 @@ from greedw_p2p.shipping.file_layout import is_translated
 _TEXT_BYTES_MAX: Final = 64 * KIB
 _DOCUMENT_SEARCH_BYTES: Final = 64 * MIB
 _DATA_SEARCH_BYTES: Final = 4 * MIB
+_HEAD_BYTES: Final = 8 * KIB
+"""The part of a large file that shows whether it is text. Python 3.14 would read 128 KiB."""
+
 _SAMPLE_SEARCH_BYTES: Final = 16 * KIB
 """The least limits of other files, and of those with a number in their path."""
 
@@ -451,9 +454,10 @@ def _read_start(path: str, nbytes: int) -> bytes:
 
 def _read_text_ends(path: str, nbytes: int, limit: int) -> bytes:
     """Return up to ``limit`` bytes from a file's start and end; empty if it is binary."""
-    with open(path, "rb") as file:
-        if not _is_text(file.peek()):
+    with open(path, "rb", buffering=_HEAD_BYTES) as file:
+        if not _is_text(file.read(_HEAD_BYTES)):
             return b""
+        file.seek(0)
         if nbytes <= limit:
             return file.read(limit)
         start = file.read(limit // 2)

@@ -333,24 +333,13 @@ def _read_ranges(
         (os.fsencode(path_of(os.fsdecode(name))), 0, content.nbytes)
         for content, name in manifest.first_paths().items()
     )
-    body = bytearray()
-    for first, nbytes in ranges:
-        start, stop = first, first + nbytes
-        while start < stop:
-            size = min(stop - start, BODY_BYTES_MAX - len(body))
-            try:
-                body += stream.read(start, size)
-            except OSError as error:
-                name = os.fsdecode(error.filename or "a file")
-                raise ProgramError(
-                    f"{format_name(name)} cannot be read: {error.strerror}"
-                ) from error
-            start += size
-            if len(body) == BODY_BYTES_MAX:
-                yield bytes(body)
-                body.clear()
-    if body:
-        yield bytes(body)
+    wanted = DataStream((stream, start, nbytes) for start, nbytes in ranges)
+    for start in range(0, wanted.nbytes, BODY_BYTES_MAX):
+        try:
+            yield wanted.read(start, BODY_BYTES_MAX)
+        except OSError as error:
+            name = os.fsdecode(error.filename or "a file")
+            raise ProgramError(f"{format_name(name)} cannot be read: {error.strerror}") from error
 
 
 def _launch_settings(

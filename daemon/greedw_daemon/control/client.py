@@ -74,10 +74,12 @@ class ControlClient:
         body = cast("bytes", arguments.pop("body", b""))
         request = json.dumps({"call": call.NAME, "args": arguments}).encode() + b"\n"
         if body:
-            request = b"%b%d\n%b%b" % (BODY_PREFIX, len(body), request, body)
+            request = b"%b%d\n%b" % (BODY_PREFIX, len(body), request)
         with self._connect() as connection:
             try:
                 connection.sendall(request)
+                if body:
+                    connection.sendall(body)
                 response = _read_line(connection, call, self._keeps_waiting)
             except TimeoutError:
                 raise self._timeout_error(call.NAME) from None

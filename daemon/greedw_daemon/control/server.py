@@ -13,7 +13,7 @@ import os
 import socket
 from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from greedw_daemon.cluster.state_dir import CONTROL_SOCKET
 from greedw_daemon.control.call import Call
@@ -42,6 +42,16 @@ timeout must be longer.
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 log = get_logger()
+
+
+class _Request(NamedTuple):
+    """A line of JSON and its body. They stay apart, because each copy of a body takes time."""
+
+    line: bytes
+    body: bytes = b""
+
+
+_Reading = asyncio.Future[_Request | None]
 
 
 class ControlServer:
@@ -113,12 +123,12 @@ class ControlServer:
         task.add_done_callback(lambda _: writer.close())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        next_line = asyncio.ensure_future(_read_request(reader))
+        next_request = asyncio.ensure_future(_read_request(reader))
         try:
-            while line := await _with_timeout(IDLE_S, next_line):
+            while request := await _with_timeout(IDLE_S, next_request):
                 # Keep reading during the call to detect a closed connection.
-                next_line = asyncio.ensure_future(_read_request(reader))
-                writer.write(await self._respond(line, next_line, writer))
+                next_request = asyncio.ensure_future(_read_request(reader))
+                writer.write(await self._respond(request, next_request, writer))
                 async with asyncio.timeout(WRITE_S):
                     await writer.drain()
         except TimeoutError:
@@ -130,14 +140,14 @@ class ControlServer:
         except OSError:
             pass  # the command was interrupted
         finally:
-            next_line.cancel()
+            next_request.cancel()
 
     async def _respond(
-        self, line: bytes, next_line: "asyncio.Future[bytes]", writer: asyncio.StreamWriter
+        self, request: _Request, next_request: _Reading, writer: asyncio.StreamWriter
     ) -> bytes:
         try:
-            name, arguments = _parse(line)
-            result = await self._execute(name, arguments, next_line, writer)
+            name, arguments = _parse(*request)
+            result = await self._execute(name, arguments, next_request, writer)
         except GreedwError as error:
             return _error_response(error)
         except ConnectionAbortedError:
@@ -157,17 +167,17 @@ class ControlServer:
         self,
         name: str,
         arguments: dict[str, Any],
-        next_line: "asyncio.Future[bytes]",
+        next_request: _Reading,
         writer: asyncio.StreamWriter,
     ) -> dict[str, Any]:
         """Run the call, canceling it on disconnection if its declaration says so."""
         call = asyncio.ensure_future(self._handler(name, arguments))
         try:
             if name in self._cancel_on_disconnect:
-                either, first = (call, next_line), asyncio.FIRST_COMPLETED
+                either, first = (call, next_request), asyncio.FIRST_COMPLETED
                 while not (await asyncio.wait(either, timeout=KEEPALIVE_S, return_when=first))[0]:
                     writer.write(b" ")
-                if not call.done() and _is_closed(next_line):
+                if not call.done() and _is_closed(next_request):
                     log.info("call abandoned", call=name)
                     raise ConnectionAbortedError
             elif name in self._with_keepalives:
@@ -180,37 +190,36 @@ class ControlServer:
             await asyncio.wait((call,))
 
 
-async def _read_request(reader: asyncio.StreamReader) -> bytes:
-    """Return a request's line, followed by its body if any; empty if the connection is closed.
+async def _read_request(reader: asyncio.StreamReader) -> _Request | None:
+    """Return the next request; None if the connection is closed.
 
     Raises:
         ValueError: the line or the body is too long.
     """
     line = await reader.readline()
     if not line.startswith(BODY_PREFIX):
-        return line
+        return _Request(line) if line else None
     if not 0 <= (nbytes := int(line.removeprefix(BODY_PREFIX))) <= BODY_BYTES_MAX:
         raise ValueError(nbytes)
     try:
-        return await reader.readline() + await reader.readexactly(nbytes)
+        return _Request(await reader.readline(), await reader.readexactly(nbytes))
     except asyncio.IncompleteReadError:
-        return b""
+        return None
 
 
-async def _with_timeout(limit_s: float, reading: "asyncio.Future[bytes]") -> bytes:
+async def _with_timeout(limit_s: float, reading: _Reading) -> _Request | None:
     async with asyncio.timeout(limit_s):
         return await reading
 
 
-def _is_closed(reading: "asyncio.Future[bytes]") -> bool:
+def _is_closed(reading: _Reading) -> bool:
     """Return whether the pending read shows that the connection was closed."""
     if not reading.done():
         return False
     return reading.cancelled() or reading.exception() is not None or not reading.result()
 
 
-def _parse(received: bytes) -> tuple[str, dict[str, Any]]:
-    line, _, body = received.partition(b"\n")
+def _parse(line: bytes, body: bytes) -> tuple[str, dict[str, Any]]:
     try:
         request: Any = json.loads(line)
         name, arguments = request["call"], request.get("args", {})
