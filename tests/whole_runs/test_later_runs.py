@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_cli.scripts.command.whole import earlier_runs
+from greedw_cli.scripts.command.whole import earlier_runs, sweeps
 from greedw_daemon.store.packs import locate
 from greedw_p2p.shipping.manifest import hash_file
 from tests.whole_runs.conftest import tree
@@ -155,7 +155,7 @@ def test_new_results_that_are_most_of_the_project_get_one_note(office, monkeypat
 
 def test_runs_of_one_module_are_one_task():
     modules = (["-m", "lab.fit", "1"], ["-m", "lab.fit", "2"], ["-m", "lab.score"])
-    first, second, other = (earlier_runs.task_of((), words) for words in modules)
+    first, second, other = (sweeps.task_of((), words) for words in modules)
     assert first == second != other
 
 

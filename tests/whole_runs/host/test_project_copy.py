@@ -34,7 +34,8 @@ from greedw_daemon.whole_runs import supervisor
 from greedw_daemon.whole_runs.context import entries_of
 from greedw_daemon.whole_runs.directories import HostedFiles, SentFiles, program_files
 from greedw_daemon.whole_runs.host import hosting, project_download, spare_files, workspace
-from greedw_daemon.whole_runs.host.project_download import OwnFiles, ProjectDownload
+from greedw_daemon.whole_runs.host.own_files import OwnFiles
+from greedw_daemon.whole_runs.host.project_download import ProjectDownload
 from greedw_daemon.whole_runs.origin.delivery import deliver_to
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
@@ -252,12 +253,12 @@ class Series:
         self._start_now(self._submit())
 
     def _start_now(self, run):
-        self._prepare(run, self._held() | run.results, may_rely=True)
+        self._prepare(run, self._held() | run.results, is_next=True)
         self._attempt(run)
 
     def _enqueue(self):
         self._queued.append(run := self._submit())
-        self._prepare(run, self._held(), may_rely=False)
+        self._prepare(run, self._held(), is_next=False)
 
     def _run_queued(self):
         if self._queued:
@@ -270,7 +271,7 @@ class Series:
         self.counts["resumes"] += 1
         if self._queued:
             self._queued.append(run)
-            self._prepare(run, self._held() | run.results, may_rely=False)
+            self._prepare(run, self._held() | run.results, is_next=False)
         else:
             self._start_now(run)
 
@@ -278,10 +279,10 @@ class Series:
         kept = (content for run in self._failed for content in run.results)
         return {*self._stored, *self._spare, *self._in_copy.values(), *kept}
 
-    def _prepare(self, run, held, *, may_rely):
+    def _prepare(self, run, held, *, is_next):
         """Give the host a snapshot. The origin must send none of the ``held`` contents."""
         run.number += 1
-        self.steps.append(f"  prepare {run.id}.{run.number} may_rely={may_rely}")
+        self.steps.append(f"  prepare {run.id}.{run.number} is_next={is_next}")
         run.submission = Submission(
             self._put_program(COMMAND_FILE, self._command),
             self._put_program(PATHS_FILE, run.listed),
@@ -308,7 +309,11 @@ class Series:
         self._context.fetch = fetch
         download = ProjectDownload(run.order, self._context)
         own = OwnFiles(self._state, run.order)
-        is_stored = self._await(download.complete(own, may_rely=may_rely))
+        if is_next:
+            is_stored = self._await(download.complete_for_next(own))
+        else:
+            self._await(download.store_all(own))
+            is_stored = True
         assert not sent & held
         self.counts["own files used"] += bool(set(parts) - {b""} - sent - self._stored)
         self._stored |= set(parts) if is_stored else sent
@@ -400,7 +405,7 @@ class Series:
             self._editor.edit_as_command(self._work)
             if self._rng.random() < 0.05:
                 self._queued.append(other := self._submit())
-                self._prepare(other, self._stored, may_rely=False)
+                self._prepare(other, self._stored, is_next=False)
 
     def _run_command(self, run):
         self._await_new_change_time()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.whole_runs.origin import delivery, staging
-from greedw_daemon.whole_runs.origin.fetched_results import find_project
+from greedw_daemon.whole_runs.origin.current_paths import find_project
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack

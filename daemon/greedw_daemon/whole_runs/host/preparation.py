@@ -11,7 +11,8 @@ from greedw_daemon.programs.files import programs_forbidden
 from greedw_daemon.system.user_session import outliving_logout
 from greedw_daemon.whole_runs.context import WholeRunContext
 from greedw_daemon.whole_runs.host.gpu_check import prepare_gpu_check
-from greedw_daemon.whole_runs.host.project_download import OwnFiles, ProjectDownload
+from greedw_daemon.whole_runs.host.own_files import OwnFiles
+from greedw_daemon.whole_runs.host.project_download import ProjectDownload
 from greedw_daemon.whole_runs.host.run_environment import RunEnvironment, RunEnvironments
 from greedw_p2p.errors import Cause, DataSetError, PeerError
 from greedw_p2p.whole_runs.records import AttemptId, RunOrder
@@ -155,7 +156,11 @@ class RunPreparer:
             if turn() is not Turn.BUSY:
                 self._relying.add(attempt)
                 store.pin(_pin_owner(attempt), own.entries)
-            is_stored = await download.complete(own, may_rely=is_next)
+            if is_next:
+                is_stored = await download.complete_for_next(own)
+            else:
+                await download.store_all(own)
+                is_stored = True
         copy_bytes = download.copy_bytes
         if turn() is Turn.BUSY:
             return copy_bytes, None if is_stored else generation

@@ -1,17 +1,16 @@
 """Gives a host the contents of a run's project. The origin sends only those that the host lacks.
 
-Besides its store, a host has its *own files*: the project's directory, and the spare files. The
-attempt that is next can rely on them. Any other one copies them into the store first, because an
-earlier command may change them when the origin is asleep.
+Suppose that the last run has left an unchanged ``data.bin`` among the host's ``OwnFiles``, and that
+the store lacks it. The origin never sends it again, but its use depends on the attempt's turn:
+
+- The next attempt uses the file where it is (``complete_for_next``).
+- A later attempt first copies it into the store (``store_all``). Otherwise an earlier command could
+  overwrite it while the origin is asleep.
 """
 
 import asyncio
-import os
-from collections import Counter
 from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager, suppress
-from functools import cached_property
-from pathlib import Path
 from typing import Final
 
 from greedw_daemon.datasets.program_data import (
@@ -21,14 +20,12 @@ from greedw_daemon.datasets.program_data import (
     WrongContentError,
 )
 from greedw_daemon.store.download import DataDownload
-from greedw_daemon.store.entries import data_entry, project_copy_entry
+from greedw_daemon.store.entries import data_entry
 from greedw_daemon.store.packs import STREAM
 from greedw_daemon.store.server import file_key
-from greedw_daemon.system.file_systems import read_unnoticed
 from greedw_daemon.whole_runs.context import WholeRunContext, share_text
-from greedw_daemon.whole_runs.directories import HostedFiles, read_command, read_project
-from greedw_daemon.whole_runs.host.spare_files import SPARE_BYTES_MIN, SpareFiles, is_as_listed
-from greedw_daemon.whole_runs.path_lists import PathState
+from greedw_daemon.whole_runs.host.own_files import OwnFiles
+from greedw_daemon.whole_runs.host.spare_files import SPARE_BYTES_MIN
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import unpack
@@ -36,82 +33,14 @@ from greedw_p2p.shipping.manifest import DataManifest, DataStream, FileContent
 from greedw_p2p.whole_runs.records import RunOrder
 
 _BLOCK_BYTES: Final = 4 * KIB
-_RECORD_BYTES: Final = 512
-"""The share of one path in the index and in the baseline."""
-
-
-class _MovingFile:
-    """A file that a starting attempt may move from the first of some paths to the next.
-
-    Its access time shows whether the running command has read it (``input_watch``).
-    """
-
-    def __init__(self, paths: list[bytes]) -> None:
-        self._paths = paths
-
-    def read(self, start: int, nbytes: int) -> bytes:
-        for path in self._paths[:-1]:
-            with suppress(FileNotFoundError):
-                return read_unnoticed(path, start, nbytes)
-        return read_unnoticed(self._paths[-1], start, nbytes)
-
-
-class OwnFiles:
-    """The contents of a project that a host has outside its store. All methods block."""
-
-    def __init__(self, state_dir: Path, order: RunOrder) -> None:
-        self._state_dir = state_dir
-        self._submission = order.submission
-        project = read_command(state_dir, order.submission).project
-        self._copy = HostedFiles.of(state_dir, order.attempt).project_copy(project)
-        self._spare = SpareFiles(state_dir, self._copy.path.name)
-        self.entries: Final = project_copy_entry(self._copy.path.name), *self._spare.entries()
-
-    def reliable(self, contents: Collection[FileContent]) -> set[FileContent]:
-        """Return those of some contents that the next attempt will find."""
-        return {*self._spare.find(contents), *self._unchanged(contents).values()}
-
-    def probable(self, contents: Collection[FileContent]) -> dict[FileContent, _MovingFile]:
-        """Return a file for some contents, even during a run. The caller verifies its bytes."""
-        root, index = self._copy.root, self._copy.read_index()
-        paths = {content: [file.path] for content, file in self._spare.find(contents).items()}
-        for state in self._states:
-            if state.content is None or state.content not in contents:
-                continue
-            # An indexed file may have the size and the time of another content.
-            is_new = state.path not in index.files and is_as_listed(root + state.path, state)
-            if state.content in paths or is_new:
-                paths.setdefault(state.content, []).append(root + state.path)
-        for name, content in self._unchanged(set(contents) - paths.keys()).items():
-            paths[content] = [root + name]
-        return {content: _MovingFile(found) for content, found in paths.items()}
-
-    def bytes_to_copy(self) -> int:
-        """Return the disk space of the files that the next attempt will write."""
-        contents = {state.content for state in self._states if state.content}
-        movable = [one for one, file in self._spare.find(contents).items() if not file.is_kept]
-        present = [*movable, *self._unchanged(contents).values()]
-        needed = Counter(state.content for state in self._states if state.content)
-        copied = sum(one.nbytes + _BLOCK_BYTES for one in (needed - Counter(present)).elements())
-        return copied + _BLOCK_BYTES + len(self._states) * _RECORD_BYTES
-
-    @cached_property
-    def _states(self) -> tuple[PathState, ...]:
-        return read_project(self._state_dir, self._submission).states
-
-    def _unchanged(self, contents: Collection[FileContent]) -> dict[bytes, FileContent]:
-        index = self._copy.read_index()
-        found: dict[bytes, FileContent] = {}
-        for name, file in index.files.items():
-            if file.content is not None and file.content in contents:
-                with suppress(OSError):
-                    if index.unchanged(name, os.lstat(self._copy.root + name)):
-                        found[name] = file.content
-        return found
 
 
 class ProjectDownload:
-    """The transfer of one snapshot, which the runs of a sweep share."""
+    """The transfer of one snapshot, which the runs of a sweep share.
+
+    Its methods raise PeerError if the origin does not deliver a file now, and DataSetError if the
+    files exceed this machine's limits.
+    """
 
     def __init__(self, order: RunOrder, context: WholeRunContext) -> None:
         self.copy_bytes = 0
@@ -130,27 +59,32 @@ class ProjectDownload:
         done = copy.missing_bytes - copy.remaining_bytes
         return f"its files: {share_text(done, copy.missing_bytes)}{self._source}"
 
-    async def complete(self, own: OwnFiles, *, may_rely: bool) -> bool:
-        """Provide all contents, and return whether the store has all of them.
-
-        Raises:
-            PeerError: the origin does not deliver a file now.
-            DataSetError: the files exceed this machine's limits.
-        """
+    async def complete_for_next(self, own: OwnFiles) -> bool:
+        """Fetch the contents that the host has nowhere. Return whether the store has all."""
         if self._is_stored:
             return True
         data = await self._fetch_list()
         copy = await self._missing(data)
-        relied = set[FileContent]()
-        if copy.remaining_bytes >= SPARE_BYTES_MIN and may_rely:
-            if relied := await asyncio.to_thread(own.reliable, copy.missing_contents):
-                copy = await self._missing(data, relied)
-        elif copy.remaining_bytes >= SPARE_BYTES_MIN:
+        in_place = set[FileContent]()
+        if copy.remaining_bytes >= SPARE_BYTES_MIN:
+            in_place = await asyncio.to_thread(own.find_unchanged, copy.missing_contents)
+        if in_place:
+            copy = await self._missing(data, in_place)
+        await self._download(copy)
+        self._is_stored = not in_place
+        return self._is_stored
+
+    async def store_all(self, own: OwnFiles) -> None:
+        """Put all contents into the store, from the host's own files or else from the origin."""
+        if self._is_stored:
+            return
+        data = await self._fetch_list()
+        copy = await self._missing(data)
+        if copy.remaining_bytes >= SPARE_BYTES_MIN:
             await self._store_own_files(data, copy.missing_contents, own)
             copy = await self._missing(data)
         await self._download(copy)
-        self._is_stored = not relied
-        return self._is_stored
+        self._is_stored = True
 
     async def _fetch_list(self) -> ProgramData:
         context, order = self._context, self._order
@@ -175,7 +109,7 @@ class ProjectDownload:
     async def _store_own_files(
         self, data: ProgramData, missing: frozenset[FileContent], own: OwnFiles
     ) -> None:
-        if not (files := await asyncio.to_thread(own.probable, missing)):
+        if not (files := await asyncio.to_thread(own.sources_to_copy, missing)):
             return
         copy = await self._missing(data, missing - files.keys())
         stream = DataStream((files.get(one, b""), 0, one.nbytes) for one in copy.contents)

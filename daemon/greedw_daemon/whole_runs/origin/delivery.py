@@ -29,13 +29,14 @@ from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, read_submission
 from greedw_daemon.whole_runs.expected_files import with_changes
 from greedw_daemon.whole_runs.live_rules import size_in
+from greedw_daemon.whole_runs.origin.current_paths import find_project
 from greedw_daemon.whole_runs.origin.delivery_plan import DeliveryPlan, DeliveryPlanner
 from greedw_daemon.whole_runs.origin.delivery_records import (
     CreatedPaths,
     read_missing,
     write_missing,
 )
-from greedw_daemon.whole_runs.origin.fetched_results import FetchedResults, find_project
+from greedw_daemon.whole_runs.origin.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.origin.missed_inputs import find_missed_inputs
 from greedw_daemon.whole_runs.origin.next_submission import prepare_submission
 from greedw_daemon.whole_runs.origin.order_check import read_verdict

@@ -16,17 +16,15 @@ from greedw_cli import formatting
 from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import read_status
 from greedw_cli.scripts.command.whole.command_code import CommandCode, find_code, find_uv_code
-from greedw_cli.scripts.command.whole.earlier_runs import (
-    EarlierRuns,
-    SweepNotes,
-    edited_sources,
-)
+from greedw_cli.scripts.command.whole.earlier_runs import EarlierRuns
+from greedw_cli.scripts.command.whole.edited_sources import edited_sources
 from greedw_cli.scripts.command.whole.following import WholeRunFollower
 from greedw_cli.scripts.command.whole.packing import PackedRun, WholeRunOptions
 from greedw_cli.scripts.command.whole.project_environment import (
     PYTHON_VERSION_FILE,
     find_candidates,
 )
+from greedw_cli.scripts.command.whole.sweeps import SweepNotes
 from greedw_cli.scripts.command.whole.uv_project import UvRun
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.waiting import reporting_wait
@@ -90,7 +88,7 @@ def run_whole(
         with _settled(project):
             earlier = EarlierRuns(state_dir, project)
             # The user of an attached run may need the notes to understand its output.
-            notes = SweepNotes(earlier.printed_notes() if options.is_detached else ())
+            notes = SweepNotes(state_dir, earlier.recent_ids() if options.is_detached else ())
             if options.training is not None:
                 notes.show(_training_text(options.training))
             for note in chosen.notes:
@@ -114,7 +112,7 @@ def run_whole(
     assert run is not None, "the daemon has stored the run"
     if options.is_detached:
         return _leave_detached(client, state_dir, run, chosen, notes)
-    notes.store(state_dir, run)
+    notes.store(run)
     return WholeRunFollower(state_dir, run).follow()
 
 
@@ -152,7 +150,7 @@ def _leave_detached(
     is_first = notes.show(f"The run is {place}. {follower.commands}", key="commands")
     if len({one.is_local for one in chosen.hosts}) > 1 and host == chosen.machine:
         notes.show(f"note: runs on {host} pause while it sleeps. To avoid that: --without {host}")
-    notes.store(state_dir, run)
+    notes.store(run)
     if is_first:
         print_line(run)
     elif sys.stdout.isatty():

@@ -1,27 +1,27 @@
-"""The relation between a new run and the other runs of its project."""
+"""The earlier runs of a project, as a new submission sees them.
+
+A run is *open* until its results have arrived. The new run's snapshot lacks those results, so it
+names the open runs, and starts after them unless they are only a sweep.
+"""
 
 import hashlib
 import os
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
-from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from greedw_cli import formatting
-from greedw_cli.console import print_stderr
 from greedw_daemon.whole_runs.directories import (
     SentFiles,
     read_command,
-    read_project,
     read_sent_run,
-    sent_record_path,
     sent_run_ids,
 )
-from greedw_daemon.whole_runs.path_lists import PathList, PathState, WholeCommand
+from greedw_daemon.whole_runs.path_lists import PathList, WholeCommand
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.limits import SWEEP_S
@@ -31,62 +31,7 @@ from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.whole_runs.records import SERIES_BYTES
 from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
-_BEFORE_TARGET: Final = frozenset({"-m", "make"})
 _LARGE_RESULTS_BYTES: Final = 10**9
-_SOURCE_SUFFIXES: Final = b".py", b".sh", b".ipynb", b".yaml", b".yml", b".toml"
-_NOTES_FILE: Final = "printed"
-
-
-def task_of(scripts: Sequence[bytes], words: Sequence[str]) -> bytes:
-    """Return a value that the runs of a sweep share."""
-    targets = [word for before, word in pairwise(words) if before in _BEFORE_TARGET]
-    program = scripts or map(os.fsencode, (*words[:1], *targets[:1]))
-    return b"\0".join(program)
-
-
-def edited_sources(state_dir: Path, names: Iterable[str]) -> list[str]:
-    """Return the source and configuration files that differ from those of some runs."""
-    edited = set[str]()
-    compared = set[object]()
-    for name in names:
-        with suppress(OSError, GreedwError):
-            run = read_sent_run(state_dir, name)
-            if run is not None and run.order.submission.project not in compared:
-                compared.add(run.order.submission.project)
-                states = read_project(state_dir, run.order.submission).states
-                edited.update(os.path.relpath(one.name) for one in states if _is_edited(one))
-    return sorted(edited)
-
-
-def _is_edited(state: PathState) -> bool:
-    if state.content is None or not state.path.endswith(_SOURCE_SUFFIXES):
-        return False
-    return not state.has_content_of(PathState.read(state.name))
-
-
-class SweepNotes:
-    """Prints the lines of a submission that its sweep has not printed yet."""
-
-    def __init__(self, printed: Iterable[str]) -> None:
-        self._printed = set(printed)
-
-    def show(self, line: str, key: str = "") -> bool:
-        """Print a line unless it or its ``key`` is known, and return whether it was new."""
-        key = ascii(key or line)
-        if key in self._printed:
-            return False
-        self._printed.add(key)
-        print_stderr(line)
-        return True
-
-    def store(self, state_dir: Path, run: str) -> None:
-        """Leave the printed lines to the next submission, which otherwise only repeats them."""
-        with suppress(OSError):
-            _notes_path(state_dir, run).write_text("\n".join(sorted(self._printed)))
-
-
-def _notes_path(state_dir: Path, run: str) -> Path:
-    return sent_record_path(state_dir, run).with_name(_NOTES_FILE)
 
 
 class EarlierRuns:
@@ -133,14 +78,12 @@ class EarlierRuns:
                 f"stores with the run. If no run reads them, list them in {IGNORE_FILE}"
             )
 
-    def printed_notes(self) -> list[str]:
-        """Return the stored ``SweepNotes`` of the project's previous run, if that is recent."""
+    def recent_ids(self) -> Iterator[JobId]:
+        """Yield the runs whose sweep a new run may continue, the newest first."""
         oldest_s = time.time() - SWEEP_S
         for run in reversed(self._runs):
             if run.order.submission.started_s >= oldest_s and self._is_own(run):
-                with suppress(OSError, ValueError):  # its command may still be waiting for a host
-                    return _notes_path(self._state_dir, run.id).read_text().splitlines()
-        return []
+                yield run.id
 
     def _has_output_among(self, run: SentRun, paths: Sequence[str]) -> bool:
         """Return whether paths or patterns overlap with one that a run names and has to create."""

@@ -18,9 +18,9 @@ from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.jobs.program_start import UploadProgress, upload_packed
 from greedw_cli.scripts.command.whole import outside_paths
 from greedw_cli.scripts.command.whole.command_code import CommandCode
-from greedw_cli.scripts.command.whole.earlier_runs import SweepNotes, task_of
 from greedw_cli.scripts.command.whole.listed_samples import find_unsent_samples
 from greedw_cli.scripts.command.whole.project_selection import ProjectSelection, is_machine_path
+from greedw_cli.scripts.command.whole.sweeps import SweepNotes, task_of
 from greedw_cli.scripts.command_variables import command_launch, withheld_credentials
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.waiting import reporting_wait
