@@ -6,6 +6,8 @@ import stat
 import subprocess
 from typing import Any, Final
 
+import psutil
+
 from greedw_daemon.system import proc_files
 
 LOG_BYTES: Final = 512 * 1024
@@ -22,11 +24,16 @@ def launch_info(pid: int | None) -> dict[str, Any]:
         own = {name: text for name, text in os.environ.items() if name.startswith(_PREFIX)}
         return {"missing": "no daemon is running", "environment_of_command": own}
     try:
-        command, variables = proc_files.arguments_of(pid), proc_files.environment_of(pid)
-    except OSError as error:
-        return {"missing": f"cannot inspect process {pid}: {error.strerror}"}
+        process = psutil.Process(pid)
+        command, variables = process.cmdline(), process.environ()
+    except (psutil.Error, OSError) as error:
+        return {"missing": f"cannot inspect process {pid}: {error!r}"}
     environment = [f"{name}={text}" for name, text in variables.items() if name.startswith(_PREFIX)]
-    return {"command": command, "environment": environment}
+    return {"command": _as_unicode(command), "environment": _as_unicode(environment)}
+
+
+def _as_unicode(texts: list[str]) -> list[str]:
+    return [os.fsencode(text).decode(errors="replace") for text in texts]
 
 
 def log_of(pid: int | None) -> str:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system.file_tracing import AfterSuccess
-from greedw_daemon.system.proc_files import open_files, process_ids
+from greedw_daemon.system.proc_files import all_processes, open_files
 from greedw_p2p.disk_limit import growth_bytes, require_room
 from greedw_p2p.interception.overlay import may_be_result, starts_with
 from greedw_p2p.program_errors import format_names
@@ -72,8 +72,8 @@ class ChangeJournal:
     def own_files(self) -> set[str]:
         """Return the files that hold only the command's writes, and that no process is writing."""
         own = {path for path, left in self._own.items() if left and left == _version_of(path)}
-        processes = process_ids() if own else []
-        opened = (file for pid in processes for file in open_files(pid, own.__contains__))
+        processes = all_processes() if own else []
+        opened = (file for one in processes for file in open_files(one.pid, own.__contains__))
         return own - {file.path for file in opened if file.flags & os.O_ACCMODE}
 
     def _is_earlier(self, path: str) -> bool:

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from greedw_cli.cluster.questions import confirm
 from greedw_cli.console import print_stderr
 from greedw_cli.daemon import CALL_TIMEOUT_S
@@ -32,7 +34,6 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.network.addresses import address_for_peers, missing_address, parse_listen
 from greedw_daemon.system.gpus import GPUS_VARIABLE, renumbered, visible_gpus
-from greedw_daemon.system.proc_files import arguments_of, environment_of
 from greedw_daemon.upgrading.installation import installed_build
 from greedw_daemon.worker.hosting.run_variables import daemon_variables
 from greedw_p2p.config import Address
@@ -146,11 +147,11 @@ def _keep(directory: Path, status: DaemonStatus) -> RunningDaemon:
 def _launch_of(pid: int) -> tuple[list[str], dict[str, str]]:
     """Return a daemon's command and environment."""
     try:
-        variables = daemon_variables(environment_of(pid, "surrogateescape"))
-        return arguments_of(pid, "surrogateescape"), variables
-    except OSError as error:
+        process = psutil.Process(pid)
+        return process.cmdline(), daemon_variables(process.environ())
+    except (psutil.Error, OSError) as error:
         raise DaemonError(
-            f"process {pid} cannot be inspected: {error.strerror}",
+            f"process {pid} cannot be inspected: it has ended, or belongs to another user",
             hint="Run greedw shutdown, and repeat greedw up",
         ) from error
 

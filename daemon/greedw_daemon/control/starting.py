@@ -10,6 +10,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from greedw_daemon.cluster.state_dir import LOCK
 from greedw_daemon.configuration.settings import default_state_dir, parse_directory
 from greedw_daemon.system import proc_files
@@ -22,7 +24,7 @@ _DAEMON_COMMANDS: Final = frozenset({"greedwd", "greedw_daemon"})
 def is_starting(directory: Path) -> bool:
     """Return whether the directory is locked or a ``greedwd`` process exists for it."""
     return _is_locked(directory) or any(
-        _is_daemon_of(pid, directory) for pid in proc_files.process_ids()
+        _is_daemon_of(process, directory) for process in proc_files.all_processes()
     )
 
 
@@ -44,22 +46,20 @@ def _is_locked(directory: Path) -> bool:
     return False
 
 
-def _is_daemon_of(pid: int, directory: Path) -> bool:
+def _is_daemon_of(process: psutil.Process, directory: Path) -> bool:
     """Return whether a process is a ``greedwd`` for the directory, even before it locks it."""
     # The process may have exited, belong to another user, or be about to fail on an invalid file.
-    with contextlib.suppress(OSError, ConfigError):
-        arguments = proc_files.arguments_of(pid)
+    with contextlib.suppress(psutil.Error, OSError, ConfigError):
+        arguments = process.cmdline()
         if not any(os.path.basename(a) in _DAEMON_COMMANDS for a in arguments):
             return False
         chosen = _state_dir_option(arguments)
         state_dir = (
-            parse_directory(chosen, _OPTION)
-            if chosen
-            else default_state_dir(proc_files.environment_of(pid))
+            parse_directory(chosen, _OPTION) if chosen else default_state_dir(process.environ())
         )
-        cwd = proc_files.working_directory_of(pid)
+        cwd = Path(process.cwd())
         if (path := (cwd / state_dir).resolve()) == directory.resolve():
-            return not path.exists() or proc_files.path_seen_by(pid, path).samefile(path)
+            return not path.exists() or proc_files.path_seen_by(process.pid, path).samefile(path)
     return False
 
 

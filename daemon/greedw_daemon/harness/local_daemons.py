@@ -263,12 +263,7 @@ class LocalDaemons:
 
     def strays(self) -> list[int]:
         """Return the PIDs of this harness's running processes, including workers."""
-        found: list[int] = []
-        for pid in proc_files.process_ids():
-            with contextlib.suppress(OSError):  # the process exited or belongs to another user
-                if proc_files.environment_of(pid).get(TAG_VARIABLE) == self._tag:
-                    found.append(pid)
-        return found
+        return proc_files.processes_with_variable(TAG_VARIABLE, self._tag)
 
     def leftovers(self) -> list[str]:
         """Return the processes and directories that ``close`` failed to remove."""

@@ -13,6 +13,7 @@ from signal import Signals
 from typing import Any, Final, TypeVar, cast
 
 import msgspec
+import psutil
 
 from greedw_daemon.configuration.secondary_role import SINGLE_NODE
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, variable_of
@@ -244,8 +245,8 @@ class DaemonProcess:
 
 def _is_worker(pid: int) -> bool:
     try:
-        return _WORKER_MODULE in proc_files.arguments_of(pid)
-    except OSError:  # the process has exited
+        return _WORKER_MODULE in psutil.Process(pid).cmdline()
+    except psutil.Error:  # the process has exited
         return False
 
 

@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import psutil
+
 from greedw_p2p.limits import KIB
 
 _PROC: Final = Path("/proc")
@@ -65,36 +67,27 @@ def mount_hint() -> str:
     return "" if (_SELF / "fd").exists() else f"mount {_PROC}, which greedw needs"
 
 
-def process_ids() -> list[int]:
-    """Return the ids of all visible processes."""
-    return [int(path.name) for path in _PROC.glob("[0-9]*")]
+def all_processes() -> list[psutil.Process]:
+    """Return all visible processes; none on a machine without /proc."""
+    with suppress(OSError):
+        return list(psutil.process_iter())
+    return []
+
+
+def processes_with_variable(name: str, value: str) -> list[int]:
+    """Return the ids of the processes that have started with a variable."""
+    found: list[int] = []
+    for process in all_processes():
+        with suppress(psutil.Error, OSError):  # it has exited, or belongs to another user
+            if process.environ().get(name) == value:
+                found.append(process.pid)
+    return found
 
 
 def children_of(pid: int) -> list[int]:
     """Return the children of a process's main thread; raises OSError."""
     path = _PROC / str(pid) / "task" / str(pid) / "children"
     return [int(word) for word in path.read_text(encoding="ascii").split()]
-
-
-def arguments_of(pid: int, errors: str = "replace") -> list[str]:
-    """Return a process's command line; raises OSError."""
-    return _read_list(pid, "cmdline", errors)
-
-
-def environment_of(pid: int, errors: str = "replace") -> dict[str, str]:
-    """Return the environment with which a process started; raises OSError."""
-    lines = (line.partition("=") for line in _read_list(pid, "environ", errors))
-    return {name: value for name, _, value in lines}
-
-
-def _read_list(pid: int, name: str, errors: str) -> list[str]:
-    text = (_PROC / str(pid) / name).read_bytes().decode(errors=errors)
-    return [item for item in text.split("\0") if item]
-
-
-def working_directory_of(pid: int) -> Path:
-    """Return a process's working directory; raises OSError."""
-    return (_PROC / str(pid) / "cwd").readlink()
 
 
 def path_seen_by(pid: int, path: Path) -> Path:
@@ -180,7 +173,9 @@ def anonymous_rss_bytes() -> int:
 
 def available_memory_bytes() -> int | None:
     """Return the kernel's estimate of the memory that is available without swapping, if any."""
-    return _size_in(_PROC / "meminfo", "MemAvailable")
+    with suppress(OSError):
+        return psutil.virtual_memory().available
+    return None
 
 
 def processor_name() -> str:

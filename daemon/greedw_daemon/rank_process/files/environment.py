@@ -14,7 +14,7 @@ from greedw_daemon.rank_process.distributed.variables import rank_variables
 from greedw_daemon.rank_process.files.start_records import HookSettings
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.runs.hook_variables import EXECUTION_VARIABLE, path_with_wrappers, with_hook
-from greedw_daemon.system.proc_files import environment_of, process_ids
+from greedw_daemon.system.proc_files import processes_with_variable
 from greedw_daemon.worker.process.script_isolation import gpu_variables
 from greedw_p2p.record import pack, unpack
 
@@ -52,12 +52,7 @@ def hash_of_value(value: str) -> int:
 
 def command_processes(scratch: Path) -> set[int]:
     """Return a rank's processes, including those in sessions of their own."""
-    found = set[int]()
-    for process in process_ids():
-        with suppress(OSError):
-            if environment_of(process, "surrogateescape").get(EXECUTION_VARIABLE) == str(scratch):
-                found.add(process)
-    return found
+    return set(processes_with_variable(EXECUTION_VARIABLE, str(scratch)))
 
 
 def kill_command(scratch: Path) -> None:
