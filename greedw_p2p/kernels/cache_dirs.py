@@ -2,13 +2,13 @@
 
 import errno
 import os
-import secrets
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import platformdirs
 
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.disk_limit import require_room
 
 SUFFIX: Final = ".nbc"
@@ -81,15 +81,9 @@ def write(path: Path, content: bytes) -> None:
     """
     require_room(path, len(content))
     path.parent.mkdir(parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
-    try:
-        temporary.touch(mode=0o644)  # not writable by other users, even with a umask of 0
-        temporary.write_bytes(content)
-        temporary.replace(path)
-    except OSError:
-        with suppress(OSError):
-            temporary.unlink()
-        raise
+    with replacing(path) as draft:
+        draft.touch(mode=0o644)  # not writable by other users, even with a umask of 0
+        draft.write_bytes(content)
 
 
 def share_with(site_packages: Path) -> None:

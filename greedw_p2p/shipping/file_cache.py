@@ -9,7 +9,6 @@ A cache that is damaged or cannot be written only costs time.
 
 import hashlib
 import os
-import secrets
 import time
 from contextlib import suppress
 from itertools import islice
@@ -19,6 +18,7 @@ from typing import Final
 import msgspec
 import xxhash
 
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.limits import DATA_FILES_MAX
 from greedw_p2p.record import DIGEST_BYTES
 
@@ -126,14 +126,9 @@ def _path_of(kind: str, project: str) -> Path | None:
 def _write(path: Path, content: bytes) -> None:
     for directory in (path.parent.parent, path.parent):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_suffix(f".{secrets.token_hex(4)}")
-    try:
-        with temporary.open("xb") as file:
-            file.write(xxhash.xxh3_128_digest(content))
-            file.write(content)
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with replacing(path) as draft, draft.open("xb") as file:
+        file.write(xxhash.xxh3_128_digest(content))
+        file.write(content)
 
 
 def _remove_unused(directory: Path) -> None:

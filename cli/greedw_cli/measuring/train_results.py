@@ -11,6 +11,7 @@ import msgspec
 
 from greedw_cli import formatting
 from greedw_cli.measuring.bench_results import table_lines
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.description.mode import Shares
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.stats.measurements import RoundMeasurement
@@ -212,9 +213,8 @@ class TrainResultStore:
 
     def write(self, name: str, data: bytes) -> None:
         """Replace a file of the directory atomically."""
-        new = self.directory / f"{name}.new"
-        new.write_bytes(data)
-        new.replace(self.directory / name)
+        with replacing(self.directory / name) as draft:
+            draft.write_bytes(data)
 
 
 def as_csv(runs: Iterable[TrainRun]) -> str:

@@ -19,6 +19,7 @@ from typing import Final
 
 from greedw_daemon.system.file_tracing import AfterSuccess
 from greedw_daemon.system.proc_files import all_processes, open_files
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.disk_limit import growth_bytes, require_room
 from greedw_p2p.interception.overlay import may_be_result, starts_with
 from greedw_p2p.program_errors import format_names
@@ -205,9 +206,5 @@ def _copy(source: Path, target: Path) -> None:
         shutil.copymode(source, target)
         return
     require_room(target, growth_bytes(0, source.lstat().st_size))
-    incomplete = target.with_name(".greedw-partial")
-    try:
-        shutil.copy2(source, incomplete, follow_symlinks=False)
-        incomplete.replace(target)
-    finally:
-        incomplete.unlink(missing_ok=True)
+    with replacing(target) as draft:
+        shutil.copy2(source, draft, follow_symlinks=False)

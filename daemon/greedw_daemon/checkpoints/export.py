@@ -13,6 +13,7 @@ from greedw_daemon.checkpoints.arrays import fits_header, named_arrays, save_saf
 from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, ModelDescription
 from greedw_daemon.checkpoints.pagerank_scores import ranking_of
 from greedw_daemon.checkpoints.store import StoredCheckpoint
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.description.kinds import is_pagerank
 from greedw_p2p.errors import CheckpointError
@@ -113,15 +114,11 @@ def atomic_write(output: Path) -> Generator[BinaryIO]:
     Raises:
         CheckpointError: the file cannot be written.
     """
-    temporary = output.with_name(f".{output.name}.new")
     try:
-        with temporary.open("wb") as file:
+        with replacing(output) as draft, draft.open("wb") as file:
             yield file
-        temporary.replace(output)
     except OSError as error:
         raise CheckpointError(f"{output} cannot be written: {error.strerror}") from error
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 def encode_arrays(

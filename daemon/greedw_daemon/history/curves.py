@@ -10,6 +10,8 @@ from typing import Final, Self
 
 import msgspec
 
+from greedw_p2p.atomic_files import replacing
+
 DIRECTORY: Final = "metrics"
 SUFFIX: Final = ".jsonl"
 OLD_SUFFIX: Final = ".old.jsonl"
@@ -142,9 +144,8 @@ class JobCurves(msgspec.Struct):
         Raises:
             OSError: the file cannot be written.
         """
-        temporary = path.with_name(f".{path.name}.new")
-        temporary.write_bytes(msgspec.json.encode(self) + b"\n")
-        temporary.replace(path)
+        with replacing(path) as draft:
+            draft.write_bytes(msgspec.json.encode(self) + b"\n")
 
     def add(self, line: bytes, after_s: float = 0.0) -> None:
         """Add a line of the log, unless it is damaged or its time is at most ``after_s``."""

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_cli.diagnosis.training.cluster_runs import ClusterRuns
+from greedw_p2p.atomic_files import replacing
 
 LAST_STEP_FILE: Final = "last-step"
 
@@ -39,6 +40,5 @@ class HandOverWatch:
             last_step = 0
         else:
             return
-        partial = path.with_suffix(".new")
-        partial.write_text(str(last_step), encoding="ascii")
-        partial.replace(path)
+        with replacing(path) as draft:
+            draft.write_text(str(last_step), encoding="ascii")

@@ -1,8 +1,6 @@
 """Reads a notebook, and writes its script."""
 
 import json
-import os
-import secrets
 import zlib
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +9,7 @@ from typing import Final
 import msgspec
 
 from greedw_cli.scripts.notebooks.cells import CellTranslator
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.data.input_files import read_regular
 from greedw_p2p.limits import NOTEBOOK_BYTES_MAX
 from greedw_p2p.notebook_cells import CELL_MARKER
@@ -108,11 +107,7 @@ def _replace(script: Path, body: bytes) -> None:
             )
         if earlier == body:
             return
-    temporary = script.with_name(f".greedw-{secrets.token_hex(4)}")
     permissions = script.with_suffix("").stat().st_mode & 0o666  # the code may be private
-    try:
-        temporary.touch(permissions | 0o600)
-        temporary.write_bytes(_header(body) + b"\n" + body)
-        os.replace(temporary, script)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with replacing(script) as draft:
+        draft.touch(permissions | 0o600)
+        draft.write_bytes(_header(body) + b"\n" + body)

@@ -25,6 +25,7 @@ import msgspec
 from greedw_daemon.system.gpus import isolate_gpu, uses_gpu
 from greedw_daemon.worker.hosting.process import ProcessExit, inherited_variables
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.programs import gpu_probe
 from greedw_p2p.shipping.launch import LaunchSettings
 
@@ -247,9 +248,8 @@ def _remember(state_dir: Path, request: _Request, report: _Report) -> None:
 
 def _replace_file(path: Path, content: object) -> None:
     """Replace a file atomically. A sync would delay the run, and a lost file does no harm."""
-    temporary = path.with_name(f".{path.name}.new")
-    temporary.write_bytes(msgspec.msgpack.encode(content))
-    temporary.replace(path)
+    with replacing(path) as draft:
+        draft.write_bytes(msgspec.msgpack.encode(content))
 
 
 def _read_results(state_dir: Path) -> list[_Result]:
