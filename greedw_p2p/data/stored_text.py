@@ -134,16 +134,13 @@ class _CountedStream(io.RawIOBase):
 
 
 def _content_of(file: Traversable, piece_bytes: int) -> Iterator[bytes]:
-    lines = 0
     try:
         with open_stream(file) as raw:
             stored = _CountedStream(raw)
             content = _decompressed(file, stored)
             head = content.peek(_HEAD_BYTES)
             reject_unsupported_type(file, head)
-            for piece in _within_expansion(file, utf8_pieces(content, head, piece_bytes), stored):
-                lines += count_lines(piece)
-                yield piece
+            yield from _within_expansion(file, utf8_pieces(content, head, piece_bytes), stored)
     except DataSetError:
         raise
     except MemoryError as error:  # the header of xz can ask for 4 GB
@@ -155,7 +152,7 @@ def _content_of(file: Traversable, piece_bytes: int) -> Iterator[bytes]:
                 hint="check that the file exists and that the daemon's user may read it",
             ) from error
         raise DataSetError(
-            f"{path_text(file)} is truncated or damaged after line {lines:,} ({error})",
+            f"{path_text(file)} is truncated or damaged ({error})",
             hint="fetch the file again, or save it again",
         ) from error
 

@@ -100,7 +100,7 @@ def test_unreadable_file_is_reported_with_line_number(write: Callable[..., str])
     ):
         load_texts(write(b"a\tb\nb\tc\n\x81\xfe\t\n"))
     truncated = gzip.compress("\n".join(LINES * 99).encode())[:-20]
-    with pytest.raises(DataSetError, match=r"texts.tsv is truncated .* after line \d+"):
+    with pytest.raises(DataSetError, match=r"texts.tsv is truncated or damaged \(\w"):
         load_texts(write(truncated))
     with pytest.raises(DataSetError, match="1 different label to"):
         load_texts(write("\n".join(f"a\t{text}" for text in "xyz")))
