@@ -1,9 +1,8 @@
 """Consistent formatting of numbers, with units and thousands separators."""
 
 from collections.abc import Sequence
-from typing import Final
 
-_BYTE_UNITS: Final = ("B", "kB", "MB", "GB", "TB", "PB")
+from greedw_daemon.system.durations import format_duration
 
 
 def duration(seconds: float) -> str:
@@ -20,26 +19,9 @@ def ago(milliseconds: int) -> str:
 
 
 def age(milliseconds: int) -> str:
-    """Format an age in seconds, minutes or hours, depending on its magnitude."""
+    """Format an age. A short one has tenths of a second."""
     seconds = milliseconds / 1000
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    if seconds < 7200:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.0f} h"
-
-
-def size(nbytes: int) -> str:
-    """Format a byte count with a decimal unit, consistent with bandwidths."""
-    amount = float(nbytes)
-    unit = _BYTE_UNITS[0]
-    for unit in _BYTE_UNITS:
-        if amount < 1000 or unit == _BYTE_UNITS[-1]:
-            break
-        amount /= 1000
-    return f"{amount:.0f} {unit}" if unit == "B" else f"{amount:.1f} {unit}"
+    return f"{seconds:.1f} s" if seconds < 10 else format_duration(seconds)
 
 
 def bandwidth(mbit: float | None) -> str:

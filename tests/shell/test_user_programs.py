@@ -220,7 +220,7 @@ def test_failing_program_ends_its_job_with_the_users_traceback_and_daemons_survi
     noise.write_bytes(os.urandom(200_000))
     answer = greedw("train", path, "--with", noise, "--state-dir", cluster.first.state_dir)
     assert answer.code == 1, answer
-    assert "broken.py, noise.bin; 200.9 kB in total" in answer.err
+    assert "broken.py, noise.bin; 201 kB in total" in answer.err
     assert "ValueError: too late" in answer.err
     assert 'File "broken.py", line ' in answer.err
     assert "greedw_p2p" not in answer.err

@@ -131,7 +131,7 @@ def test_omitted_files_are_listed_and_a_large_project_is_refused(office):
     code = "print(sorted(os.listdir()))"
     done = office.run(code)
     assert done.code == 6
-    assert "data/ 21.0 MB" in done.err
+    assert "data/ 21 MB" in done.err
     assert "desk accepts at most 20" in done.err
     write(".greedwignore", "data/\nold/*")
     done = office.run(code, "--with", ".settings")

@@ -147,7 +147,7 @@ def test_new_results_that_are_most_of_the_project_get_one_note(office, monkeypat
 
     finished(office.run(LARGE % ("model", "model")))
     (note,) = notes()
-    assert "2.0 MB of the project are new results" in note
+    assert "2 MB of the project are new results" in note
     for receipt in office.laptop.state_dir.glob("sent/*/*/receipt"):
         os.utime(receipt, (0, 0))
     assert not notes()

@@ -44,7 +44,7 @@ def test_wait_names_the_run_ahead_its_age_and_an_idle_gpu(tmp_path, monkeypatch,
     }
     run = SentRun(order, 1, HostChoice(named), phase=SentPhase.QUEUED, host="a", host_name="shed")
     status = open_status(run, tmp_path, hosts, "", "")
-    assert status.waits_for == f"long, which uses the device of shed (age 3.0 h){advice}"
+    assert status.waits_for == f"long, which uses the device of shed (age 3 h){advice}"
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError, Exit, PeerError
 from greedw_p2p.explain.responses import RateStatus
 from greedw_p2p.node.status import MemberStatus, NodeStatus
+from greedw_p2p.sizes import format_size
 
 CLOCK_OFFSET_MS_MAX: Final = 2_000
 """A larger clock offset means that the clocks are not synchronized by a time server."""
@@ -205,7 +206,7 @@ def link_findings(
         link.name for link in links if link.answer.refusal is None and link.name not in outages
     ]
     answered = [link for link in links if link.answer.refusal is not None]
-    size = formatting.size(len(PADDING))
+    size = format_size(len(PADDING))
     if silent:
         yield fail(
             "packets",

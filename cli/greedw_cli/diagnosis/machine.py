@@ -8,7 +8,6 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from greedw_cli import formatting
 from greedw_cli.diagnosis.compiler import compiler_findings
 from greedw_cli.diagnosis.device import device_findings
 from greedw_cli.diagnosis.findings import Finding, fail, failure, ok, warn
@@ -22,6 +21,7 @@ from greedw_p2p.description.kinds import MNIST_2NN, PAGERANK, TEXT_CNN
 from greedw_p2p.errors import ConfigError
 from greedw_p2p.limits import MIB
 from greedw_p2p.loading.registry import open_data
+from greedw_p2p.sizes import format_size
 
 EMBEDDED: Final = {"digits": MNIST_2NN, "definitions": TEXT_CNN, "graph": PAGERANK}
 """The built-in data sets, each with a job kind that uses it."""
@@ -144,7 +144,7 @@ def disk_finding(state_dir: Path) -> Finding:
             "disk",
             ConfigError(f"cannot determine the free space in {existing_dir}: {error.strerror}"),
         )
-    text = f"{formatting.size(free)} free for {state_dir}"
+    text = f"{format_size(free)} free for {state_dir}"
     if free >= _WARN_BELOW_BYTES:
         return ok("disk", text)
     advice = "free up space, or keep fewer checkpoints: greedwd --keep-checkpoints 1"

@@ -24,6 +24,7 @@ from greedw_daemon.worker.shared_memory import Regions
 from greedw_p2p.description.kinds import MNIST_2NN
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId
+from greedw_p2p.sizes import format_size
 
 _TEST_JOB: Final = JobId("doctor-1")
 _CALL_TIMEOUT_S: Final = 5.0
@@ -57,7 +58,7 @@ def worker_finding() -> Finding:
     except (GreedwError, OSError) as error:
         return fail("worker", str(error), _WORKER_ADVICE)
     elapsed = formatting.age(round((time.monotonic() - start_s) * 1000))
-    return ok("worker", f"opens a job in {elapsed}, in {formatting.size(nbytes)} of shared memory")
+    return ok("worker", f"opens a job in {elapsed}, in {format_size(nbytes)} of shared memory")
 
 
 async def _open_job() -> int:

@@ -16,6 +16,7 @@ from greedw_p2p.description.optimizer_settings import OptimizerKind
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.shipping.bundle import unpack, write
+from greedw_p2p.sizes import format_size
 
 SCHEMA: Final = 1
 
@@ -132,14 +133,14 @@ def check_program(
         return
     print_line(
         f"{formatting.plural(result.parameters, 'parameter')}, "
-        f"{formatting.size(result.round_bytes)} to"
+        f"{format_size(result.round_bytes)} to"
         f" send per round; {formatting.plural(result.samples, 'sample')}, {result.held_out:,} "
         "held out"
     )
     print_line(
         f"{formatting.plural(min(options.batch, result.samples), 'sample')} take "
         f"{formatting.millis(result.batch_ms)} here; the job needs "
-        f"{formatting.size(result.memory_bytes)} "
+        f"{format_size(result.memory_bytes)} "
         "of memory on each machine"
     )
     if result.device:

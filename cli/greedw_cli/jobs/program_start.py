@@ -10,7 +10,6 @@ from typing import Annotated, Final, Self
 
 import typer
 
-from greedw_cli import formatting
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.credentials import export_credentials
 from greedw_cli.jobs.data_digests import DataDigests
@@ -37,6 +36,7 @@ from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, DataStream
 from greedw_p2p.shipping.package_listing import list_packages
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE, PackageList
 from greedw_p2p.shipping.start_variables import DEFAULT_HASH_SEED, HASH_SEED
+from greedw_p2p.sizes import format_size
 
 PANEL: Final = "Your own program"
 _SENT_PANEL: Final = "Files and variables to send"
@@ -202,15 +202,13 @@ class PackedProgram:
         for top, names in _by_top_level(self.files).items():
             nbytes = sum(sizes[name] for name in names)
             if len(names) > _DIRECTORY_FILES_MAX:
-                shown[f"{self._shown(top)}/ ({len(names):,} files, {formatting.size(nbytes)})"] = (
-                    nbytes
-                )
+                shown[f"{self._shown(top)}/ ({len(names):,} files, {format_size(nbytes)})"] = nbytes
             else:
                 shown |= {self._shown(name): sizes[name] for name in names}
         main, *others = shown or ["none"]
         largest = set(sorted(others, key=lambda item: -shown[item])[: _NAMED_MAX - 1])
         more = f" and {len(others) - len(largest):,} more" if len(others) > len(largest) else ""
-        total = formatting.size(sum(shown.values()))
+        total = format_size(sum(shown.values()))
         listed = ", ".join([main, *(item for item in others if item in largest)])
         return f"{listed}{more}; {total} in total"
 
@@ -322,7 +320,7 @@ class UploadProgress:
     def describe(self) -> str:
         """Describe the progress."""
         percent = min(100, 100 * self.done_bytes // max(self.nbytes, 1))
-        return f"{self.activity}: {percent} % of {formatting.size(self.nbytes)}"
+        return f"{self.activity}: {percent} % of {format_size(self.nbytes)}"
 
 
 def _read_ranges(

@@ -10,6 +10,7 @@ from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.runs.status import RankDetails, RankDevice
 from greedw_p2p.config import is_secondary_name
 from greedw_p2p.ranks.placement import option_text
+from greedw_p2p.sizes import format_size
 
 DEVICE_TITLES: Final = ("device", "ranks", "idle", "sends", "memory")
 
@@ -60,7 +61,7 @@ def device_rows(ranks: RankDetails) -> list[tuple[str, ...]]:
             one.name,
             "lost" if one.is_lost else str(one.ranks),
             "" if one.idle_percent is None else f"{one.idle_percent} %",
-            "" if (sent := one.sent_bytes_per_second) is None else f"{formatting.size(sent)}/s",
+            "" if (sent := one.sent_bytes_per_second) is None else f"{format_size(sent)}/s",
             _memory_text(one),
         )
         for one in ranks.devices
@@ -82,8 +83,8 @@ def device_lines(ranks: RankDetails) -> list[str]:
 def _memory_text(device: RankDevice) -> str:
     if device.rank_peak_bytes is None or device.memory_bytes is None:
         return ""
-    used = formatting.size(min(device.ranks * device.rank_peak_bytes, device.memory_bytes))
-    return f"{used} of {formatting.size(device.memory_bytes)}"
+    used = format_size(min(device.ranks * device.rank_peak_bytes, device.memory_bytes))
+    return f"{used} of {format_size(device.memory_bytes)}"
 
 
 def speed_text(ranks: RankDetails) -> str:

@@ -22,7 +22,8 @@ from greedw_cli.jobs.rank_text import rank_lines
 from greedw_cli.jobs.run_entries import trains_without_job
 from greedw_cli.jobs.run_text import exit_text, state_note
 from greedw_cli.status_details import JobDetails, NodeDetails
-from greedw_daemon.runs.status import RunStatus, duration_text, idle_gpu_text
+from greedw_daemon.runs.status import RunStatus, idle_gpu_text
+from greedw_daemon.system.durations import format_duration
 from greedw_daemon.system.terminal_text import single_line
 from greedw_p2p.limits import SWEEP_S
 from greedw_p2p.log.history import RunState
@@ -143,7 +144,7 @@ def _place(run: RunStatus) -> str:
 
 def _time(run: RunStatus) -> str:
     if run.seconds is not None:
-        return duration_text(run.seconds)
+        return format_duration(run.seconds)
     return "unknown" if run.whole is not None and run.whole.is_lost else ""
 
 

@@ -8,7 +8,8 @@ from greedw_cli import formatting
 from greedw_cli.jobs.rank_text import rank_lines
 from greedw_cli.jobs.time_text import comparison_text
 from greedw_cli.status_details import NodeDetails, newest_job
-from greedw_daemon.runs.status import RunStatus, duration_text
+from greedw_daemon.runs.status import RunStatus
+from greedw_daemon.system.durations import format_duration
 from greedw_p2p.log.history import RunState
 
 
@@ -125,7 +126,7 @@ def run_lines(run: RunStatus) -> list[str]:
     elif run.ranks and not run.waits_for:
         notes = [exit_text(run), *rank_lines(run.ranks)]
     if run.last_output and run.seconds is not None:
-        notes.append(f"last output, after {duration_text(run.seconds)}: {run.last_output}")
+        notes.append(f"last output, after {format_duration(run.seconds)}: {run.last_output}")
     return [line.replace("\n", "\\n") for line in (first, *notes) if line]
 
 

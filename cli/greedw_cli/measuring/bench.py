@@ -11,7 +11,6 @@ from typing import Annotated, Final
 
 import typer
 
-from greedw_cli import formatting
 from greedw_cli.console import make_console, print_json, print_line, print_stderr
 from greedw_cli.daemon import AsJson, StateDir, chosen_state_dir, connect
 from greedw_cli.experiments.local_cluster import node_status, with_local_cluster
@@ -29,6 +28,7 @@ from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.jobs.allreduce import PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MIN, allreduce_layout
 from greedw_p2p.limits import MIB
+from greedw_p2p.sizes import format_size
 
 DEFAULT_BYTES: Final = "6.65MB"
 DEFAULT_ROUNDS: Final = 10
@@ -200,7 +200,7 @@ def _check_memory(count: int, nbytes: int) -> None:
     if required > available:
         raise DaemonError(
             f"{count} daemons with a payload of {sizes.format_size(nbytes)} need "
-            f"{formatting.size(required)} of memory, but only {formatting.size(available)} is "
+            f"{format_size(required)} of memory, but only {format_size(available)} is "
             "available",
             hint="use fewer daemons or a smaller --bytes",
         )

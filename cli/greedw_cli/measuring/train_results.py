@@ -15,6 +15,7 @@ from greedw_p2p.atomic_files import replacing
 from greedw_p2p.description.mode import Shares
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.stats.measurements import RoundMeasurement
+from greedw_p2p.sizes import format_size
 
 SCHEMA: Final = 1
 JSON_FILE: Final = "results.json"
@@ -248,7 +249,7 @@ def _row(run: TrainRun) -> tuple[str, ...]:
         "on" if variant.division else "off",
         formatting.millis(run.round_ms_mean),
         f"{100 * run.idle_mean:.0f} %",
-        formatting.size(run.bytes_per_round),
+        format_size(run.bytes_per_round),
         "-" if target_s is None else f"{target_s:.1f} s",
         f"{run.losses[-1]:.6g}" if run.losses else "-",
     )

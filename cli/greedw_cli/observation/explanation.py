@@ -25,6 +25,7 @@ from greedw_p2p.explain.responses import (
 )
 from greedw_p2p.plan.stripe_selection import GAIN_PERCENT
 from greedw_p2p.plan.trees.shape import describe_shape
+from greedw_p2p.sizes import format_size
 
 _POSITIONS_MAX: Final = 5
 
@@ -69,7 +70,7 @@ def print_explanation(explanation: ExplanationStatus) -> None:
 def summary(explanation: ExplanationStatus) -> list[str]:
     """Return the opening lines: the plan, its predicted time, bottleneck and lower bound."""
     plan = explanation.plan
-    size = formatting.size(explanation.nbytes)
+    size = format_size(explanation.nbytes)
     payload = (
         f"{size} (default size, no job is running)" if explanation.is_idle else f"{size} per round"
     )

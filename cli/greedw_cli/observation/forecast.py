@@ -16,6 +16,7 @@ from greedw_daemon.control.diagnostic_calls import ForecastPlan
 from greedw_p2p.explain.responses import ForecastStatus
 from greedw_p2p.plan.stripe_selection import GAIN_PERCENT
 from greedw_p2p.plan.trees.shape import describe_shape
+from greedw_p2p.sizes import format_size
 
 _PAIRS_SHOWN: Final = 16
 _SOLO_MEMBERS_SHOWN: Final = 4
@@ -140,7 +141,7 @@ def edge_change_lines(forecast: ForecastStatus) -> list[str]:
         for title, pairs in (("added", forecast.added), ("removed", forecast.removed))
         if pairs
     ]
-    size = formatting.size(forecast.nbytes)
+    size = format_size(forecast.nbytes)
     payload = (
         f"for the default payload of {size}"
         if forecast.is_idle

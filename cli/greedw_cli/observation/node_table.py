@@ -10,6 +10,7 @@ from rich.text import Text
 
 from greedw_cli import formatting
 from greedw_p2p.node.status import MemberStatus
+from greedw_p2p.sizes import format_size
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ COLUMNS: Final = (
     Column("compute", "c", lambda m: formatting.millis(m.compute_ms), lambda m: m.compute_ms),
     Column("transfer", "t", lambda m: formatting.millis(m.transfer_ms), lambda m: m.transfer_ms),
     Column("wait", "w", lambda m: formatting.millis(m.wait_ms), lambda m: m.wait_ms),
-    Column("sent", "e", lambda m: formatting.size(m.sent_bytes), lambda m: m.sent_bytes),
+    Column("sent", "e", lambda m: format_size(m.sent_bytes), lambda m: m.sent_bytes),
     Column("allowed", "d", lambda m: f"{m.allowed_percent} %", lambda m: m.allowed_percent),
     Column("heartbeat", "r", _last_seen_text, _last_seen_ms),
     Column("address", "a", lambda m: m.address, lambda m: m.address),

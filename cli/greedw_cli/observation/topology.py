@@ -19,6 +19,7 @@ from greedw_p2p.explain.responses import LinkStatus
 from greedw_p2p.node.status import JobStage, JobStatus, NodeStatus, TopologyStatus
 from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 from greedw_p2p.plan.trees.shape import describe_shape
+from greedw_p2p.sizes import format_size
 
 PLANNING_TIMEOUT_S: Final = 60.0
 """Timeout for calls in which the daemon computes many plans."""
@@ -136,7 +137,7 @@ def prediction_text(tree: TopologyStatus, *, is_idle: bool = False) -> str:
     """
     if not tree.predicted_ms:
         return ""
-    payload = f"for {formatting.size(IDLE_BYTES)}" if is_idle else "per round"
+    payload = f"for {format_size(IDLE_BYTES)}" if is_idle else "per round"
     text = f"predicted all-reduce time: {formatting.millis(tree.predicted_ms)} {payload}"
     return (
         text if tree.bound_ms is None else f"{text}, lower bound {formatting.millis(tree.bound_ms)}"

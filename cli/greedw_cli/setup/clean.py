@@ -31,6 +31,7 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.store.local import LocalStore
 from greedw_p2p.config import is_secondary_name
 from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.sizes import format_size
 
 CLEAN_TIMEOUT_S: Final = 600.0
 """Timeout for measuring or deleting the files, of which there may be millions."""
@@ -73,7 +74,7 @@ def clean(
         listed = msgspec.to_builtins(remaining)
         print_json({"schema": 1, "removed": removed, "freed_bytes": freed, "items": listed})
         return
-    print_line(f"Removed {formatting.size(freed)}." if removed else "There is nothing to remove.")
+    print_line(f"Removed {format_size(freed)}." if removed else "There is nothing to remove.")
     for item in chosen:
         if item.has_restart_checkpoint:
             print_line(
@@ -169,16 +170,14 @@ def _print_items(directory: Path, items: Sequence[StoredItem]) -> None:
     for heading in ("files", "kept for", "note"):
         table.add_column(heading, overflow="fold")
     for item in items:
-        parts = (f"{part.replace('_', ' ')} {formatting.size(n)}" for part, n in item.parts.items())
+        parts = (f"{part.replace('_', ' ')} {format_size(n)}" for part, n in item.parts.items())
         has_copies = item.copies and "weights" not in item.parts
         copies = f"also on {_holders(item)}" if has_copies else "only known copy"
         note = item.refusal or (copies if item.parts.keys() & {"checkpoints", "weights"} else "")
-        table.add_row(
-            item.name, formatting.size(_total([item])), ", ".join(parts), item.kept_for, note
-        )
+        table.add_row(item.name, format_size(_total([item])), ", ".join(parts), item.kept_for, note)
     if items:
         make_console().print(table)
-    print_line(f"Total: {formatting.size(_total(items))} in {directory}")
+    print_line(f"Total: {format_size(_total(items))} in {directory}")
 
 
 def _ask_for_names(items: Sequence[StoredItem]) -> list[str]:

@@ -28,9 +28,9 @@ from greedw_cli.dashboard_address import (
 )
 from greedw_cli.web.certificate import certificate_for, fingerprint_in
 from greedw_cli.web.server import DashboardServer
-from greedw_cli.web.status_text import format_duration
 from greedw_cli.web.view import DashboardView
 from greedw_daemon.control.client import ControlClient
+from greedw_daemon.system.durations import format_duration
 from greedw_p2p.errors import DaemonError, Exit
 
 STATIC_CONTENT_TYPES: Final = {"page.css": "text/css", "page.js": "text/javascript"}

@@ -187,15 +187,6 @@ class RunStatus(msgspec.Struct, frozen=True):
         return self.state in {RunState.FINISHED, RunState.STOPPED, RunState.FAILED}
 
 
-def duration_text(seconds: int) -> str:
-    """Format a run's time in one unit."""
-    if seconds < 120:
-        return f"{seconds} s"
-    if seconds < 7200:
-        return f"{seconds // 60} min"
-    return f"{seconds / 3600:.1f} h" if seconds < 36_000 else f"{seconds // 3600} h"
-
-
 def idle_gpu_text(name: str) -> str:
     """Return the advice for ``WholeRunDetails.idle_gpu``; empty without one."""
     return name and f"another GPU is idle: --on {name}"

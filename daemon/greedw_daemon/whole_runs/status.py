@@ -12,9 +12,9 @@ from greedw_daemon.runs.status import (
     GpuStatus,
     RunStatus,
     WholeRunDetails,
-    duration_text,
     idle_gpu_text,
 )
+from greedw_daemon.system.durations import format_duration
 from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.whole_runs.origin.delivery_records import read_missing
 from greedw_p2p.ids import NodeId
@@ -158,7 +158,7 @@ def _queue_wait(attempt: AttemptId, host: KnownHost) -> tuple[str, str]:
         return "", ""
     starts = (one.started_s for one in report.attempts if one.phase is HostPhase.RUNNING)
     seconds = _seconds(next(starts, 0), 0)
-    age = "" if seconds is None else f" (age {duration_text(seconds)})"
+    age = "" if seconds is None else f" (age {format_duration(seconds)})"
     return f"{user}, which uses the device of {host.name}{age}", f"{user}{age}"
 
 

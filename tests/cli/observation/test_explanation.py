@@ -91,7 +91,7 @@ def test_explanation_starts_with_the_predicted_time_and_the_bottleneck(
     assert (answer.code, answer.err) == (0, "")
     first, limit, bound, *rest = answer.out.splitlines()
     assert first.startswith("Plan: one ")
-    assert " s for 6.7 MB per round, 1.0" in first
+    assert " s for 6.65 MB per round, 1.0" in first
     assert limit.startswith(
         "Bottleneck: the uplink of lab-5, which carries 1 x the payload at 20 Mbit/s in 2."
     )
@@ -183,7 +183,7 @@ def test_forecast_shows_the_new_plan_next_to_the_current_one(greedw: Run, tmp_pa
     assert "the uplink of lab-5, 20 Mbit/s, 1 x" in now
     assert "lab-5" not in after
     assert any(line.startswith("removed ") and "lab-5" in line for line in lines)
-    assert lines[-1] == "All times are for a payload of 6.7 MB per round. Nothing was changed."
+    assert lines[-1] == "All times are for a payload of 6.65 MB per round. Nothing was changed."
 
 
 def test_forecast_lists_all_changes_and_reports_an_unchanged_plan(
@@ -198,7 +198,7 @@ def test_forecast_lists_all_changes_and_reports_an_unchanged_plan(
     )
     assert out.startswith(first)
     assert "No edge would change." in out
-    assert "for the default payload of 8.4 MB. Nothing was changed." in out
+    assert "for the default payload of 8.39 MB. Nothing was changed." in out
 
 
 def test_plan_without_options_shows_the_current_plan(greedw: Run, tmp_path: Path) -> None:
@@ -208,7 +208,7 @@ def test_plan_without_options_shows_the_current_plan(greedw: Run, tmp_path: Path
     assert first.startswith("The plan is one ")
     assert any("─" in line for line in lines[:3])
     assert [line.split()[0] for line in lines if line.startswith(("now", "after"))] == ["now"]
-    assert lines[-1] == "All times are for a payload of 6.7 MB per round."
+    assert lines[-1] == "All times are for a payload of 6.65 MB per round."
 
 
 def test_forecast_assumes_that_an_added_machine_is_outbound_only(

@@ -18,6 +18,7 @@ from greedw_cli.web.view import DashboardView
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.curves import JobCurves
+from greedw_daemon.system.durations import format_duration
 from greedw_p2p.node.effects import Severity
 from greedw_p2p.node.status import (
     AdviceStatus,
@@ -175,7 +176,7 @@ def test_cluster_without_a_job_says_how_to_add_a_machine_and_to_train() -> None:
     ],
 )  # fmt: skip
 def test_times_have_two_units_at_most(seconds: float, text: str) -> None:
-    assert status_text.format_duration(seconds) == text
+    assert format_duration(seconds) == text
 
 
 # -- charts ----------------------------------------------------------------------------------------

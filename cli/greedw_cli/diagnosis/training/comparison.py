@@ -11,6 +11,7 @@ from greedw_cli.diagnosis.findings import Finding, fail, ok, warn
 from greedw_cli.diagnosis.training.cluster_runs import ClusterWork
 from greedw_cli.diagnosis.training.device_monitor import NOISE_BYTES
 from greedw_cli.diagnosis.training.script_runner import ScriptOutcome
+from greedw_p2p.sizes import format_size
 
 _ADVICE: Final = "include this output in a bug report"
 _MEMORY_RATIO_MAX: Final = 1.15
@@ -111,7 +112,7 @@ def _without_contexts(alone: ScriptOutcome, run: ScriptOutcome) -> tuple[int, in
 
 
 def _memory_lines(alone: ScriptOutcome, run: ScriptOutcome) -> Iterator[str]:
-    size, (expected, found) = formatting.size, _without_contexts(alone, run)
+    size, (expected, found) = format_size, _without_contexts(alone, run)
     if not expected:
         yield "peak device memory: not measurable on this device"
         return

@@ -18,6 +18,7 @@ from greedw_cli.scripts.command.start import local_command
 from greedw_daemon.jobs.pending.records import FleetForecast
 from greedw_daemon.runs.record import RunRecord
 from greedw_p2p.plan.mode import is_faster
+from greedw_p2p.sizes import format_size
 
 _FASTEST_EFFECT: Final = "may raise the final loss by about 2 %"
 _SENDING_FRACTION_MIN: Final = 0.3
@@ -177,7 +178,7 @@ class CheckReport:
                 return step_limit_reason(fleet.step_limit, self._record)
             case Bottleneck.NETWORK:
                 return (
-                    f"the network. Summing a gradient of {formatting.size(fleet.gradient_bytes)} "
+                    f"the network. Summing a gradient of {format_size(fleet.gradient_bytes)} "
                     f"takes {formatting.millis(fleet.exchange_us / 1e3)} per step."
                 )
             case Bottleneck.COMPUTATION if times.gains:

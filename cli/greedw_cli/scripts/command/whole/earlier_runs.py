@@ -14,7 +14,6 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from greedw_cli import formatting
 from greedw_daemon.whole_runs.directories import (
     SentFiles,
     read_command,
@@ -28,6 +27,7 @@ from greedw_p2p.limits import SWEEP_S
 from greedw_p2p.shipping.command_data import argument_parts
 from greedw_p2p.shipping.file_layout import is_within
 from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
+from greedw_p2p.sizes import format_size
 from greedw_p2p.whole_runs.records import SERIES_BYTES
 from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
@@ -74,7 +74,7 @@ class EarlierRuns:
         nbytes = sum(sizes.get(name) or 0 for name in self._newest_results())
         if nbytes >= _LARGE_RESULTS_BYTES and 2 * nbytes > sum(filter(None, sizes.values())):
             yield (
-                f"{formatting.size(nbytes)} of the project are new results, which this machine "
+                f"{format_size(nbytes)} of the project are new results, which this machine "
                 f"stores with the run. If no run reads them, list them in {IGNORE_FILE}"
             )
 

@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_cli import formatting
 from greedw_cli.jobs.data_digests import DataDigests
 from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.jobs.program_start import UploadProgress, upload_packed
@@ -59,6 +58,7 @@ from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, ManifestFi
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
 from greedw_p2p.shipping.project_files import is_general_directory
 from greedw_p2p.shipping.start_variables import START_VARIABLES
+from greedw_p2p.sizes import format_size
 from greedw_p2p.whole_runs.records import StoredBytes
 
 _SMALL_PROJECT_BYTES: Final = 10**7
@@ -145,7 +145,7 @@ class PackedRun:
         if best is not None and self._files.nbytes > best.device.accepted_bytes:
             raise DaemonError(
                 f"the project has {self._files.summary()}, but {best.name} accepts at most "
-                f"{formatting.size(best.device.accepted_bytes)}",
+                f"{format_size(best.device.accepted_bytes)}",
                 hint=f"List the directories that the run does not need in {IGNORE_FILE}, or raise "
                 f"the limit on {best.name}: greedwd --accept-data SIZE",
                 exit_code=Exit.INCOMPATIBLE,

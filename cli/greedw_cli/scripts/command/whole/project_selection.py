@@ -32,7 +32,7 @@ from greedw_p2p.shipping.exclusions import Omission, PathExclusions, is_environm
 from greedw_p2p.shipping.file_layout import is_below, is_within
 from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.shipping.project_files import is_general_directory
-from greedw_p2p.sizes import format_limit
+from greedw_p2p.sizes import format_limit, format_size
 
 _MACHINE_PATHS: Final = (*SYSTEM_DIRECTORIES, "/bin", "/etc", "/lib", "/lib64", "/sbin", "/usr")
 """A command that names such a path means that of the machine on which it runs."""
@@ -137,11 +137,11 @@ class ProjectSelection:
                     tops[parent] = top
                 totals[top] += size
         largest = ", ".join(
-            f"{format_name(self._shown(path))} {formatting.size(size)}"
+            f"{format_name(self._shown(path))} {format_size(size)}"
             for path, size in totals.most_common(_LARGEST_SHOWN)
         )
         files = formatting.plural(sum(size is not None for size in self.sizes.values()), "file")
-        return f"{files}, {formatting.size(self.nbytes)}" + (largest and f" (largest: {largest})")
+        return f"{files}, {format_size(self.nbytes)}" + (largest and f" (largest: {largest})")
 
     def omissions(self) -> Iterator[str]:
         """Yield one phrase for each reason, with its paths."""
