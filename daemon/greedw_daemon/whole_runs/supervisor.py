@@ -26,7 +26,6 @@ if __name__ == "__main__":
     defer_imports()
 
 from greedw_daemon.cluster.state_files import is_disk_full, sync_directory, write_file
-from greedw_daemon.runs.stored_build import use_stored_build
 from greedw_daemon.runs.termination import KILL_WAIT_S
 from greedw_daemon.system.suspend import SuspendLock
 from greedw_daemon.whole_runs.directories import HostedFiles, program_files, read_submission
@@ -88,8 +87,9 @@ class _AttemptSupervisor:
         files.activity.report("")  # allocates its block
         try:
             launch = LaunchSettings.read(self._program)
-            remembered = self._workspace.fill()
             setup = CommandSetup(files, self._command, self._program, self._paths)
+            setup.write_hooks()
+            remembered = self._workspace.fill()
             setup.write_programs(python)
             setup.write_listings(self._submission)
             setup.write_watched(remembered.start(self._command.unsent_samples))
@@ -239,8 +239,6 @@ def main(directory: str, submission: str, *interpreters: str) -> None:
     # The command would inherit a signal that the daemon's starter has ignored.
     signal.signal(signal.SIGINT, lambda _number, _frame: None)
     gc.set_threshold(_YOUNG_OBJECTS_MAX)
-    if interpreters:  # each later Python process of the command loads the hooks again
-        use_stored_build()
     files = HostedFiles(Path(directory))
     supervisor = _AttemptSupervisor(files, unpack(bytes.fromhex(submission), Submission))
     # The daemon's own lock ends with the daemon, and the command continues.

@@ -3,6 +3,7 @@
 import os
 import secrets
 import shlex
+import shutil
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,7 +11,6 @@ from typing import Final
 
 from uv import find_uv_bin
 
-from greedw_daemon import whole_runs
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.runs.record import Hosting, RunRecord
 from greedw_daemon.whole_runs.directories import HostedFiles, read_listings
@@ -25,6 +25,7 @@ from greedw_p2p.shipping.start_variables import encode_start_variables, with_sta
 from greedw_p2p.whole_runs.records import Submission
 
 _TRAINING_MODULE: Final = "greedw_cli.scripts.command.hosted_training"
+_INSTALLED_HOOKS: Final = Path(__file__).absolute().parents[1] / "startup"
 _LISTINGS_VARIABLE: Final = "_GREEDW_LISTINGS"
 
 _WRAPPER: Final = """\
@@ -51,10 +52,16 @@ class CommandSetup:
         self._paths = paths
         # A restarted script must have the path of its first start.
         self._programs = program.with_name("bin")
-        # The package's path leads to the stored build, if the supervisor has one.
-        self._startup = os.path.abspath(os.path.join(whole_runs.__path__[0], "startup"))
+        # By this name, a shared training's analysis knows the hooks as a library.
+        self._startup = str(program.with_name("site-packages"))
         self._listings = files.path / "listings"
         self._watched = files.path / "watched"
+
+    def write_hooks(self) -> None:
+        """Copy ``startup``, because an installation may precede the command's later processes."""
+        os.makedirs(self._startup, exist_ok=True)
+        for hook in _INSTALLED_HOOKS.glob("*.py"):
+            shutil.copyfile(hook, Path(self._startup, hook.name))
 
     def write_programs(self, python: str) -> None:
         """Make ``python`` and the origin's console scripts use the run's interpreter."""
