@@ -150,7 +150,7 @@ def test_later_submissions_print_only_their_place_and_new_notes(office):
 @pytest.mark.slow
 def test_last_output_is_masked_text_and_stays_out_of_a_bug_report(office, monkeypatch):
     monkeypatch.setenv("HF_TOKEN", "private-value")
-    code = "print('<b>'.upper(), os.environ['HF_TOKEN'], flush=True); gate('go')"
+    code = "print('<b> '.upper() + os.environ['HF_TOKEN'], flush=True); gate('go')"
     run = office.detach(code, "--env", "HF_TOKEN")
     line = office.wait(lambda: office.status(run).get("last_output"), "a line")
     assert line.startswith("<B> ")

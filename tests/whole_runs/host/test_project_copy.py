@@ -579,7 +579,15 @@ def play(tmp_path, monkeypatch):
 
 @pytest.mark.slow_variants
 @pytest.mark.parametrize(
-    ("seeds", "events"), [([13], EVENTS), (range(300), (*EVENTS, "crashes"))], ids=["one", "many"]
+    ("seeds", "events"),
+    [
+        pytest.param([13], EVENTS, id="one"),
+        # Each part has its own time limit, because a busy disk delays every deletion.
+        *(
+            pytest.param(range(first, first + 75), (*EVENTS, "crashes"), id=f"from {first}")
+            for first in range(0, 300, 75)
+        ),
+    ],
 )
 def test_series_gives_each_run_its_snapshot_and_neither_loses_nor_repeats_content(
     play, seeds, events
@@ -590,8 +598,9 @@ def test_series_gives_each_run_its_snapshot_and_neither_loses_nor_repeats_conten
 
 @pytest.mark.slow
 @pytest.mark.parametrize("phase", ["fill", "record"])
-def test_resume_keeps_its_results_after_a_crash_at_any_call(play, phase):
-    for calls in itertools.count():
+@pytest.mark.parametrize("part", range(3))
+def test_resume_keeps_its_results_after_a_crash_at_any_call(play, phase, part):
+    for calls in itertools.count(part, 3):
         if not play(0, partial(InterruptedResume, phase, calls))["crashes"]:
             break
     assert calls > 20
