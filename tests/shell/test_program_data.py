@@ -84,7 +84,7 @@ def test_files_that_a_program_reads_reach_all_members_and_only_changes_are_sent_
     for run in range(2):
         done = train(greedw, a, program, "--epochs", 2, "--json")
         assert done.code == 0, done
-        listed = "reads.py, index.txt, large.bin, rows/ (200 files, 1.6 MB); 21.6 MB in total\n"
+        listed = "reads.py, index.txt, large.bin, rows/ (200 files, 1.63 MB); 21.6 MB in total\n"
         assert f"Files sent with the job: {listed}" in done.err
         assert "credentials are not sent: rows/api_key.txt." in done.err
         ended = Training(cluster, done.json()["job"]["id"]).wait_for_end((a, b, c), WAIT_S)
