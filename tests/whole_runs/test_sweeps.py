@@ -44,7 +44,7 @@ def test_wait_names_the_run_ahead_its_age_and_an_idle_gpu(tmp_path, monkeypatch,
     }
     run = SentRun(order, 1, HostChoice(named), phase=SentPhase.QUEUED, host="a", host_name="shed")
     status = open_status(run, tmp_path, hosts, "", "")
-    assert status.waits_for == f"long, which uses the device of shed (age 3.0 h){advice}"
+    assert status.waits_for == f"long, which uses the device of shed (age 3 h){advice}"
 
 
 @pytest.mark.slow
@@ -150,7 +150,7 @@ def test_later_submissions_print_only_their_place_and_new_notes(office):
 @pytest.mark.slow
 def test_last_output_is_masked_text_and_stays_out_of_a_bug_report(office, monkeypatch):
     monkeypatch.setenv("HF_TOKEN", "private-value")
-    code = "print('<b>'.upper(), os.environ['HF_TOKEN'], flush=True); gate('go')"
+    code = "print('<b> '.upper() + os.environ['HF_TOKEN'], flush=True); gate('go')"
     run = office.detach(code, "--env", "HF_TOKEN")
     line = office.wait(lambda: office.status(run).get("last_output"), "a line")
     assert line.startswith("<B> ")

@@ -11,9 +11,11 @@ import msgspec
 
 from greedw_cli import formatting
 from greedw_cli.measuring.bench_results import table_lines
+from greedw_p2p.atomic_files import replacing
 from greedw_p2p.description.mode import Shares
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.node.stats.measurements import RoundMeasurement
+from greedw_p2p.sizes import format_size
 
 SCHEMA: Final = 1
 JSON_FILE: Final = "results.json"
@@ -212,9 +214,8 @@ class TrainResultStore:
 
     def write(self, name: str, data: bytes) -> None:
         """Replace a file of the directory atomically."""
-        new = self.directory / f"{name}.new"
-        new.write_bytes(data)
-        new.replace(self.directory / name)
+        with replacing(self.directory / name) as draft:
+            draft.write_bytes(data)
 
 
 def as_csv(runs: Iterable[TrainRun]) -> str:
@@ -248,7 +249,7 @@ def _row(run: TrainRun) -> tuple[str, ...]:
         "on" if variant.division else "off",
         formatting.millis(run.round_ms_mean),
         f"{100 * run.idle_mean:.0f} %",
-        formatting.size(run.bytes_per_round),
+        format_size(run.bytes_per_round),
         "-" if target_s is None else f"{target_s:.1f} s",
         f"{run.losses[-1]:.6g}" if run.losses else "-",
     )

@@ -19,10 +19,10 @@ from greedw_daemon.control.whole_run_calls import (
     RunAction,
     WholeRunWait,
 )
-from greedw_daemon.whole_runs.delivery import deliver
-from greedw_daemon.whole_runs.delivery_records import read_missing
 from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, sent_run_ids, size_of
-from greedw_daemon.whole_runs.order_check import may_be_delivered
+from greedw_daemon.whole_runs.origin.delivery import deliver
+from greedw_daemon.whole_runs.origin.delivery_records import read_missing
+from greedw_daemon.whole_runs.origin.order_check import may_be_delivered
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import SWEEP_S
@@ -102,7 +102,7 @@ class WholeRunFollower(Follower):
         return self._files.outputs
 
     def _has_ended(self) -> bool:
-        return self._read().phase is SentPhase.ENDED
+        return self._read_again().phase is SentPhase.ENDED
 
     def _interrupt(self) -> None:
         self._client.send(ChangeWholeRun(self._id, RunAction.INTERRUPT))
@@ -115,8 +115,15 @@ class WholeRunFollower(Follower):
             raise DaemonError(f"the run {self._id} has been removed from this machine")
         return run
 
+    def _read_again(self) -> SentRun:
+        try:
+            return self._read()
+        except StateDirError as error:  # a new command reports a record that is really damaged
+            problem = "this command can no longer read the run's record, as after an upgrade"
+            raise self._interruption(problem, Exit.INCOMPATIBLE) from error
+
     def _update(self) -> SentRun:
-        run = self._run = self._read()
+        run = self._run = self._read_again()
         if SentPhase.OFFERED <= run.phase < SentPhase.ENDED:
             for _, reason in run.refusals[self._refusals_shown :]:
                 print_stderr(f"warning: {reason}")
@@ -247,7 +254,7 @@ class WholeRunFollower(Follower):
             self._show("greedwd on this machine")
             return None
         self._reached_s = now_s
-        if wait.disk_error and self._read().phase is self._run.phase is SentPhase.FETCHING:
+        if wait.disk_error and self._read_again().phase is self._run.phase is SentPhase.FETCHING:
             problem = f"the results stay on {self._run.host_name} for now: {wait.disk_error}"
             raise self._interruption(problem, Exit.FAILED)
         if wait.is_host_absent and self._output is not None and os.isatty(2):

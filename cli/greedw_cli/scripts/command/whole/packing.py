@@ -12,15 +12,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_cli import formatting
 from greedw_cli.jobs.data_digests import DataDigests
 from greedw_cli.jobs.program_environment import send_interpreter
 from greedw_cli.jobs.program_start import UploadProgress, upload_packed
 from greedw_cli.scripts.command.whole import outside_paths
 from greedw_cli.scripts.command.whole.command_code import CommandCode
-from greedw_cli.scripts.command.whole.earlier_runs import SweepNotes, task_of
 from greedw_cli.scripts.command.whole.listed_samples import find_unsent_samples
 from greedw_cli.scripts.command.whole.project_selection import ProjectSelection, is_machine_path
+from greedw_cli.scripts.command.whole.sweeps import SweepNotes, task_of
 from greedw_cli.scripts.command_variables import command_launch, withheld_credentials
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_cli.waiting import reporting_wait
@@ -30,8 +29,8 @@ from greedw_daemon.control.whole_run_calls import ListedHost
 from greedw_daemon.system.file_systems import directory_identity
 from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.system.standard_input import has_input
-from greedw_daemon.whole_runs.command_text import masked_line
 from greedw_daemon.whole_runs.hidden_entries import may_be_result
+from greedw_daemon.whole_runs.origin.command_text import masked_line
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
     LISTINGS_FILE,
@@ -59,6 +58,7 @@ from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, ManifestFi
 from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
 from greedw_p2p.shipping.project_files import is_general_directory
 from greedw_p2p.shipping.start_variables import START_VARIABLES
+from greedw_p2p.sizes import format_size
 from greedw_p2p.whole_runs.records import StoredBytes
 
 _SMALL_PROJECT_BYTES: Final = 10**7
@@ -145,7 +145,7 @@ class PackedRun:
         if best is not None and self._files.nbytes > best.device.accepted_bytes:
             raise DaemonError(
                 f"the project has {self._files.summary()}, but {best.name} accepts at most "
-                f"{formatting.size(best.device.accepted_bytes)}",
+                f"{format_size(best.device.accepted_bytes)}",
                 hint=f"List the directories that the run does not need in {IGNORE_FILE}, or raise "
                 f"the limit on {best.name}: greedwd --accept-data SIZE",
                 exit_code=Exit.INCOMPATIBLE,
