@@ -131,9 +131,13 @@ UNCHANGED = {
     "library container with a factory": (
         "table = collections.defaultdict(list, a=2); always = lambda: table['a']",
     ),
-    "tensor with an attribute that no step reads": (
-        "one = torch.ones(()); one.best = 0; always = lambda: one",
-        "one.best = 1",
+    "tensor that no step reads, with an attribute": ("one = torch.ones(())", "one.best = 1"),
+    "tensor that the compiler marks": ("", "torch._dynamo.mark_static_address(model.bias)"),
+    "tensor in a long list, with a cycle of attributes": (
+        (
+            "rows = [torch.ones(()) for _ in range(5000)]; rows[0].rows = rows\n"
+            "always = lambda: rows[1]"
+        ),
     ),
     "inner import": ("def always():\n    import settings\n    return settings.SCALE",),
     "inner import of a library": ("def late():\n    import math\n    return math.pi",),
@@ -303,6 +307,42 @@ CHANGED = {
         ),
         "model.bias.scale = 3",
     ),
+    "tensor among the parameters with a new attribute": (
+        "late = lambda: sum(getattr(one, 'scale', 1) for one in model.parameters())",
+        "model.bias.scale = 3",
+    ),
+    "tensor with a new attribute whose name is computed": (
+        "late = lambda: getattr(model.bias, 'SCALE'.lower(), 1)",
+        "model.bias.scale = 3",
+    ),
+    "tensor whose attributes are counted": (
+        "late = lambda: 1 + len(vars(model.bias))",
+        "model.bias.scale = 3",
+    ),
+    "tensor with a list whose name is computed": (
+        "model.bias.scale = [1]; late = lambda: getattr(model.bias, 'SCALE'.lower())[0]",
+        "model.bias.scale[0] = 3",
+    ),
+    "tensor with a new attribute that a library reads": (
+        "import inspect; late = lambda: torch.as_tensor(inspect.unwrap(model.bias)).detach()",
+        "model.bias.__wrapped__ = 3",
+    ),
+    "tensor in a list": (
+        "rows = [torch.ones(()) for _ in range(9)]; late = lambda: getattr(rows[7], 'scale', 1)",
+        "rows[7].scale = 3",
+    ),
+    **{
+        f"tensor in a long list of {name}": (
+            f"rows = [{item} for _ in range(5000)]; late = lambda: getattr({last}, 'scale', 1)",
+            f"{last}.scale = 3",
+            12,  # large data must change at a kept step
+        )
+        for name, item, last in (
+            ("tensors", "torch.ones(())", "rows[-1]"),
+            ("parameters", "torch.nn.Parameter(torch.ones(()))", "rows[-1]"),
+            ("pairs", "(1, [torch.ones(())])", "rows[-1][1][0]"),
+        )
+    },
     "inner import": (
         "import settings as s\ndef late():\n    import settings\n    return settings.SCALE",
         "s.SCALE = 3",

@@ -149,6 +149,11 @@ def is_adapter_hook(value: Any) -> bool:  # noqa: ANN401
     return is_a(value, FunctionType | MethodType) and str(value.__module__).startswith(_ADAPTERS)
 
 
+def is_compiler_mark(key: object) -> bool:
+    """Return whether a key is one of the attributes that ``torch.compile`` sets on tensors."""
+    return isinstance(key, str) and key.startswith(("_dynamo_", "_has_dynamo_"))
+
+
 def is_searched(found: Input, optimizer: object) -> bool:  # noqa: PLR0911
     """Return whether the search records an object. ``optimizer`` is that of the training."""
     value = found.value

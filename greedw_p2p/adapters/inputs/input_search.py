@@ -60,7 +60,6 @@ from greedw_p2p.adapters.script_code.lazy_imports import InnerImport
 from greedw_p2p.adapters.script_code.origins import class_of, library_classes
 from greedw_p2p.adapters.script_code.own_code import ReadNames, is_own_module
 from greedw_p2p.adapters.script_code.profiling import paused_collection
-from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.tensors import torch
 
 _UNNAMED_DEPTH_MAX: Final = 3
@@ -351,8 +350,6 @@ class InputSearch:
                 found.parts and (key in new or not keys.isdisjoint(found.parts))
             ):
                 self._expand(node)
-            elif found.parts is None and not keys.isdisjoint(attributes_of(found.value)):
-                self._queue_attributes(node)
 
     def _visit_pending(self, optimizer: object) -> None:
         while self._pending and len(self._nodes) < OBJECTS_MAX:
@@ -393,8 +390,8 @@ class InputSearch:
         found = node.input
         parts = found.parts = parts_of(found.value)
         facts = self._facts_of(found.value)
-        is_of_array = is_a(found.value, Attributes) and not is_a(found.value.owner, CONTAINERS)
-        compares_all = facts.compares_all and not is_of_array
+        is_of_frame = is_a(found.value, Attributes) and is_frame(found.value.owner)
+        compares_all = facts.compares_all and not is_of_frame
         found.keys = None if compares_all else self._compared_keys(found, parts)
         if not facts.is_container:  # an attribute is direct regardless of the others
             parts = _without_leaves(found, parts, facts.omitted_tables)
@@ -429,14 +426,9 @@ class InputSearch:
             self._pending.append(_Node(one, parent, 0, node.is_sample))
 
     def _queue_attributes(self, node: _Node) -> None:
-        """Queue the attributes of a container, or of an array whose attributes a step may name."""
+        """Queue the attributes of a container or an array, also if it has none yet."""
         found = node.input
-        if is_a(found.value, CONTAINERS):
-            is_needed = found.path[-1] not in MODULE_ATTRIBUTES
-        else:
-            is_variable = found.is_direct and not is_a(found.holder, CONTAINERS)
-            is_needed = is_variable or bool(self._named(attributes_of(found.value)))
-        if is_needed:
+        if not (found.path[-1] in MODULE_ATTRIBUTES and is_a(found.value, CONTAINERS)):
             node.attributes = node.attributes or Attributes(found.value)
             path = (*found.path, ATTRIBUTES)
             child = Input(
@@ -456,8 +448,9 @@ class InputSearch:
         if is_a(value, torch.optim.Optimizer):
             keys = {*parts, *names.attributes} - _OPTIMIZER_STATE
             return frozenset(key for key in keys if not key.endswith("_hooks"))
-        if is_a(value, Attributes):  # libraries keep caches and marks on tensors
-            return frozenset(names.attributes | names.methods | self._named(parts))
+        if is_a(value, Attributes):  # pandas keeps a frame's values and caches in private ones
+            public = {key for key in parts if not key.startswith("_")}
+            return frozenset(names.attributes | names.methods | self._named(parts) | public)
         is_of_framework = bool(NAMED_ONLY & library_classes(class_of(value)))
         named = self._named(parts)
         if is_a(value, ModuleType):

@@ -12,7 +12,7 @@ from greedw_p2p.adapters.inputs.input_records import (
     Input,
     InputChange,
 )
-from greedw_p2p.adapters.inputs.input_rules import MODULE_ATTRIBUTES, is_adapter_hook, unnamed_place
+from greedw_p2p.adapters.inputs.input_rules import MODULE_ATTRIBUTES, is_adapter_hook, is_compiler_mark, unnamed_place
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.input_tables import InputTables, has_same_parts
 from greedw_p2p.adapters.objects.contents import (
@@ -166,7 +166,7 @@ class StepInputs:
             for key in ({**before, **now} if found.keys is None else found.keys)
             if key not in found.unread or (key not in now and is_a(found.value, dict))
             if not are_equal(before.get(key, MISSING), now.get(key, MISSING))
-            if not is_adapter_hook(now.get(key))
+            if not (is_adapter_hook(now.get(key)) or is_compiler_mark(key))
         ]
         if not keys:
             return []

@@ -284,7 +284,8 @@ def digest_of(  # noqa: PLR0911
     Args:
         value: the data.
         is_opened: selects further objects that count by their attributes, and not by identity.
-        joins_tensors: whether a container's small tensors are hashed together, for speed.
+        joins_tensors: whether a container's small tensors are hashed together, for speed, and
+            the attributes of its arrays count too.
         arrays: receives the arrays, tensors and frames within a container or a frame's cells.
     """
     if is_frame(value):
@@ -311,10 +312,22 @@ def digest_of(  # noqa: PLR0911
         return _identities_digest(value)
     if arrays is not None:
         arrays += pickler.arrays + tensors
+    if joins_tensors:
+        state.update(_attributes_digest([*filter(_is_array, pickler.arrays), *tensors]))
     if not tensors:
         return state.intdigest()
     layout, values = joined(tensors)
     return hash((state.intdigest(), layout, *map(_tensor_digest, values)))
+
+
+def _is_array(value: object) -> bool:
+    return is_a(value, ARRAYS)
+
+
+def _attributes_digest(arrays: list[Any]) -> bytes:
+    # Unlike ``vars``, this creates no dict for the many arrays without attributes.
+    states = list(map(object.__getstate__, arrays))
+    return str(digest_of(states)).encode() if any(states) else b""
 
 
 def is_mapped(value: Any) -> bool:  # noqa: ANN401
