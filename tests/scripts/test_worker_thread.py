@@ -112,9 +112,32 @@ def test_late_write_to_a_shared_weight_restarts_the_script(start_greedw, pair, w
     assert "a step on this machine has changed large" in run.output
 
 
-@pytest.mark.parametrize("obstacle", ["average", "printing"])
-def test_script_with_an_obstacle_has_a_worker_process(start_greedw, pair, obstacle):
-    run = Run(start_greedw, pair.first, "loop", obstacle)
+@pytest.mark.parametrize(
+    ("output", "workers"),
+    [("late-print", [THREAD]), ("late-file", [THREAD, PROCESS]), ("late-tracker", [PROCESS])],
+)
+def test_output_of_a_share_stays_out_of_the_scripts_logs(start_greedw, pair, output, workers):
+    run = Run(start_greedw, pair.first, "loop", output)
+
+    run.assert_pythons_result()
+    sizes = set(re.findall(r"reported size (\d+)", run.output + Path("out.sizes").read_text()))
+    # A share has 4 samples. The script's checks have 2, and reach its files and trackers.
+    assert sizes <= (set() if output == "late-print" else {"2"})
+    assert run.workers == workers, run.log
+    run.assert_both_have_computed()
+
+
+def test_trainer_logs_no_value_of_a_share_or_a_check(start_greedw, pair):
+    run = Run(start_greedw, pair.first, "trainer", "step-log")
+
+    run.assert_pythons_result()
+    assert re.findall(r"'reported size': '?(\d+)", run.output) == ["8"] * OWN_STEPS, run.output
+    assert "the other machines cannot return reported size" in run.output
+    assert run.workers == [THREAD], run.log
+
+
+def test_script_with_an_obstacle_has_a_worker_process(start_greedw, pair):
+    run = Run(start_greedw, pair.first, "loop", "average")
 
     run.assert_pythons_result()
     assert set(run.workers) == {PROCESS}, run.log

@@ -40,6 +40,7 @@ from greedw_daemon.worker.messages import (
 from greedw_daemon.worker.process.thread_loading import ThreadJobLoader
 from greedw_daemon.worker.resources import AUTO, WorkerResources
 from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
+from greedw_p2p.adapters.user_process.step_output import StepWriteError
 from greedw_p2p.record import unpack
 
 SOCKET_NAME: Final = "worker.sock"
@@ -131,7 +132,8 @@ class WorkerThread:
         unrecorded: Callable[[], AbstractContextManager[None]],
     ) -> None:
         # The daemon notices the end through the sockets, and the script through ``is_running``.
-        with unrecorded(), self._wake_ups, ExitStack() as stack, suppress(_EndError, OSError):
+        ends = suppress(_EndError, OSError, StepWriteError)
+        with unrecorded(), self._wake_ups, ExitStack() as stack, ends:
             channel, memory, settings = self._accept(stack)
             # The script sees only its own GPU, under another number than the daemon.
             device = settings.device if settings.device == "cpu" else AUTO

@@ -40,6 +40,7 @@ _STORES: Final = ("_metrics", "_stored_metrics")
 _TOKEN_COUNTER: Final = "_total_train_tokens"  # noqa: S105
 _TOKENS: Final = "num_tokens"
 _IGNORED_LABEL: Final = -100
+_LOGGED_CAUSE: Final = "the step calls the trainer's log, which is skipped while a job computes it"
 
 
 class TrainerValues(StepValues):
@@ -52,6 +53,9 @@ class TrainerValues(StepValues):
         self._keys: list[str] = []
         self._replayed: Mapping[str, float] | None = None
         """The values of the newest step, unless the script has computed that step itself."""
+
+        self._skipped_logs: Final = set[str]()
+        """The names that a step passes to the trainer's ``log``, with values of some samples."""
 
         self._step, self._batch = -1, 0
         self._incomplete = set[str]()
@@ -68,6 +72,14 @@ class TrainerValues(StepValues):
     @contextmanager
     def recording(self) -> Generator[None]:
         """Return the context for greedw's own calls of ``training_step``, which log nothing."""
+        with patches.replace(self._trainer, "log", self._skip_log), self._recording_metrics():
+            yield
+
+    def _skip_log(self, logs: Mapping[str, float], *_: object, **__: object) -> None:
+        self._skipped_logs.update(logs)
+
+    @contextmanager
+    def _recording_metrics(self) -> Generator[None]:
         if (name := self._store_name) is None:
             yield
             return
@@ -124,6 +136,7 @@ class TrainerValues(StepValues):
         self._step, self._batch = step, self._batch + 1 if step == self._step else 0
         self._replayed, batch = values, BatchValues(values, self._batch)
         self._check_unexpected(batch)
+        self._report_missing(sorted(self._skipped_logs), _LOGGED_CAUSE)
         if (name := self._store_name) is None:
             return
         store = getattr(trainer, name)["train"]

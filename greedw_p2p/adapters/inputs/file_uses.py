@@ -6,7 +6,7 @@ and the native functions of its table.
 
 import os
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import cache, partial
@@ -56,14 +56,21 @@ _EVENTS: Final[dict[str, tuple[FileUse | None, tuple[int, ...]]]] = {
 class _Reporter(FilePolicy):
     stage = PolicyStage.RECORDING
 
-    def __init__(self, report: Callable[[str, FileUse], None], functions: frozenset[str]) -> None:
+    def __init__(
+        self, report: Callable[[str, FileUse], None], functions: frozenset[str], *, in_forks: bool
+    ) -> None:
         self.functions = functions
         self._report: Final = report
-        self._process: Final = os.getpid()
+        self._process: Final = None if in_forks else os.getpid()
         self._is_reporting: Final = ContextVar("is_reporting", default=False)
         """False in other threads, and for the operations of ``report`` itself."""
 
-        self._is_reporting.set(True)
+        self._activation: Final = self._is_reporting.set(True)
+
+    def close(self) -> None:
+        """Remove the variable from the context, which would keep it for the life of the thread."""
+        with suppress(ValueError):  # another thread closes it
+            self._is_reporting.reset(self._activation)
 
     def locate(self, argument: PathArgument) -> str:
         if argument.flags is not None:
@@ -73,7 +80,7 @@ class _Reporter(FilePolicy):
         return argument.path
 
     def note(self, path: str, use: FileUse) -> None:
-        if self._is_reporting.get() and os.getpid() == self._process:
+        if self._is_reporting.get() and self._process in {None, os.getpid()}:
             self._is_reporting.set(False)
             try:
                 self._report(path, use)
@@ -83,15 +90,16 @@ class _Reporter(FilePolicy):
 
 @contextmanager
 def reporting_file_uses(
-    report: Callable[[str, FileUse], None], functions: frozenset[str]
+    report: Callable[[str, FileUse], None], functions: frozenset[str], *, in_forks: bool = False
 ) -> Generator[None]:
     """Return a context that reports the audit events, and the calls of some further functions."""
     _add_audit_hook()
-    interceptor.add(reporter := _Reporter(report, functions))
+    interceptor.add(reporter := _Reporter(report, functions, in_forks=in_forks))
     try:
         yield
     finally:
         interceptor.remove(reporter)
+        reporter.close()
 
 
 @cache

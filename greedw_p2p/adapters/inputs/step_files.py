@@ -235,7 +235,7 @@ class StepFiles:
         self._opens_writable |= any(use is FileUse.OPEN_WRITABLE for _, use in uses)
 
     def _add(self, path: str, *, is_only_held: bool = False) -> None:
-        if _is_ignored(path) or path in self._written:
+        if is_ignored(path) or path in self._written:
             return
         file = self._files.setdefault(path, _File(path, _version_of(path), is_only_held))
         file.is_only_held &= is_only_held
@@ -280,7 +280,7 @@ def observing_files() -> Generator[FileUses]:
 
     def report(given: str, use: FileUse) -> None:
         path = os.path.abspath(given)
-        if not (_is_ignored(path) or path_user(()) is PathUser.IMPORTER):
+        if not (is_ignored(path) or path_user(()) is PathUser.IMPORTER):
             uses.add((path, use))
 
     with reporting_file_uses(report, NATIVE_FUNCTIONS | TEST_FUNCTIONS):
@@ -294,7 +294,8 @@ def describe_files(paths: Iterable[str]) -> str:
     return f"the file{'s' if len(names) > 1 else ''} {format_names(sorted(names))}"
 
 
-def _is_ignored(path: str) -> bool:
+def is_ignored(path: str) -> bool:
+    """Return whether a path belongs to the system or to a library, or is no data by its name."""
     is_system = path.startswith(SYSTEM_DIRECTORIES) and not path.startswith("/dev/shm/")  # noqa: S108
     is_library = is_library_path(path + os.sep)
     return is_system or is_library or path.endswith(_IGNORED_SUFFIXES) or "\0" in path

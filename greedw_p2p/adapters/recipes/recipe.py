@@ -34,6 +34,7 @@ from greedw_p2p.adapters.loaders.loader_layers import Loader, base_of
 from greedw_p2p.adapters.loaders.reading import collate_of, dataset_of, global_generators
 from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
 from greedw_p2p.adapters.machine.debugging import without_breakpoints
+from greedw_p2p.adapters.machine.discarded_output import without_own_output
 from greedw_p2p.adapters.objects.contents import (
     ARRAYS,
     SCALARS,
@@ -473,6 +474,7 @@ class Recipe:
     def _seeded(self) -> Generator[None]:
         with (
             without_breakpoints(),
+            without_own_output(),
             seeded(0),
             self.generators.restoring(),
             watching_metrics(self.metric_uses, is_dry_run=True),

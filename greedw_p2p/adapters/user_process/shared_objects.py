@@ -11,11 +11,11 @@ Rules:
    them, and restores these changes at its end.
 2. The script sees none of the worker's writes. One that cannot be undone is ``damage``, after which
    only a restart has the script's values.
-3. A script whose steps need more than this exchange has an ``exchange_obstacle``.
+3. The output of the worker's steps stays private (``step_output.py``).
+4. A script whose steps need more than this exchange has an ``exchange_obstacle``.
 """
 
 import copy
-import re
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -31,6 +31,7 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule, owned_objects
 from greedw_p2p.adapters.recipes.weight_averages import averages_of
 from greedw_p2p.adapters.script_code.origins import class_of, module_of
+from greedw_p2p.adapters.user_process.step_output import possible_tracker, private_output
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.model.compiled import compiled_graphs
@@ -42,12 +43,6 @@ _STOCK_OPTIMIZERS: Final = ("torch.optim.", "transformers.optimization")
 _COPIED_ELEMENTS_MAX: Final = 2**20
 """A larger buffer that no step is known to write is shared, like a frozen weight."""
 
-_OUTPUT_CALL: Final = re.compile(
-    r"print|wandb|mlflow|info|debug|warning|track|to_(csv|json|parquet|pickle)|imwrite"
-    r"|(write|save|dump|add_(scalar|image|hist|text|figure)|log_(metric|image|artifact))\w*"
-)
-"""Names with which a step's code logs or writes. Only a process keeps a share's output private."""
-
 _STEP_HOOKS: Final = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 
@@ -55,7 +50,7 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
     """Return why a turn could not separate a worker's steps from the script's; empty if it can."""
     state = [tensor for _, tensor in recipe.state_tensors()]
     writes = recipe.writes
-    called = writes.names.methods.union(*writes.names.globals.values())
+    tracker = possible_tracker(recipe.search)
     obstacles = {
         "its optimizer is not one of PyTorch or transformers": (
             not class_of(recipe.optimizer).__module__.startswith(_STOCK_OPTIMIZERS)
@@ -66,7 +61,7 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
         "a library has a hook on its optimizer": _has_foreign_hooks(recipe),
         "it has compiled graphs": compiled_graphs() > 0,
         "a step writes files": recipe.search.files.has_writes,
-        "a step may print, log or save": any(map(_OUTPUT_CALL.fullmatch, called)),
+        f"a step may report through {tracker}": bool(tracker),
         "a step replaces a tensor": len(writes.variables) > len(writes.unreplicated),
         "a trained tensor is not a plain array": not all(map(is_dense, state)),
         "a step reaches a view of a trained tensor": _reaches_view(recipe, inputs, state),
@@ -178,6 +173,7 @@ class SharedObjects:
             turn.callback(self._undo_writes, {one.identity for one in of_script})
             self._exchange()
             turn.callback(self._exchange)
+            turn.enter_context(private_output())
             yield
 
     def _changes(self) -> list[InputChange]:

@@ -6,7 +6,9 @@ correct run agrees.
 
 import collections
 import copy
+import csv
 import json
+import logging
 import os
 import random
 import signal
@@ -223,6 +225,8 @@ class Training:
         signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
 
     def after_epoch(self, epoch):
+        if epoch == EPOCHS:  # Lightning's end resets the handler, and the next signal would kill
+            signal.setitimer(signal.ITIMER_REAL, 0)
         self.log.append(self.held_out_loss())
         torch.save(self.network.state_dict(), self.directory / f"epoch-{epoch}.pt")
         if "epoch-average" in FEATURES and not FEATURES & {"average", "late-average"}:
@@ -231,7 +235,6 @@ class Training:
             CHANGES[feature](self)
 
     def finish(self):
-        signal.setitimer(signal.ITIMER_REAL, 0)
         tensors = dict(self.network.state_dict())
         if self.average is not None:
             tensors |= self.average.state_dict()
@@ -249,12 +252,41 @@ class Training:
             (self.directory / "rest.json").write_text(json.dumps(rest))
 
 
-class PrintingTraining(Training):
+class ReportingTraining(Training):
+    """Reports the size of each batch once the learning rate has decayed twice."""
+
+    def __init__(self, fold):
+        super().__init__(fold)
+        self.messages = logging.getLogger("composed")
+        self.messages.addHandler(logging.FileHandler(f"{OUT}.sizes"))
+
     def loss(self, batch):
-        loss = super().loss(batch)
-        if loss > 99:
-            print("outlier", loss)
-        return loss
+        if self.optimizer.param_groups[0]["lr"] < 0.017:
+            self.report(f"reported size {len(batch['x'])}")
+        return super().loss(batch)
+
+    def report(self, text):
+        if "late-print" in FEATURES:
+            print(text)
+            self.messages.critical(text)
+        elif "late-file" in FEATURES:
+            with open(f"{OUT}.sizes", "a") as file:
+                print(text, file=file)
+
+
+class TrackedTraining(ReportingTraining):
+    def __init__(self, fold):
+        super().__init__(fold)
+        self.tracker = csv.writer(open(f"{OUT}.sizes", "w", buffering=1))  # noqa: SIM115
+
+    def report(self, text):
+        self.tracker.writerow([text])
+
+
+def training_class():
+    if "late-tracker" in FEATURES:
+        return TrackedTraining
+    return ReportingTraining if FEATURES & {"late-print", "late-file"} else Training
 
 
 def pause(step):
@@ -387,6 +419,8 @@ def trainer_train(training):
         def compute_loss(self, model, inputs, return_outputs=False, **_):
             if return_outputs:
                 return (outputs := model(**inputs))["loss"], outputs
+            if "step-log" in FEATURES:
+                self.log({"reported size": len(inputs["x"])})
             return training.loss(inputs)
 
         def _get_train_sampler(self, *_):
@@ -432,7 +466,7 @@ def trainer_train(training):
 def main():
     train = {"loop": plain_loop, "lightning": lightning_fit, "trainer": trainer_train}[FRAMEWORK]
     for fold in range(2 if "folds" in FEATURES else 1):
-        train(training := (PrintingTraining if "printing" in FEATURES else Training)(fold))
+        train(training := training_class()(fold))
         training.finish()
 
 
