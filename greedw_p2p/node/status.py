@@ -268,6 +268,8 @@ class JobTiming(TimeComparison, frozen=True):
     machines: tuple[str, ...]
     single_node: bool
     parallel_rounds: int
+    regrouped: bool = False
+    """Whether shared rounds group the samples by their size, and so compute less padding."""
 
 
 class Activity(StrEnum):

@@ -7,13 +7,18 @@ whose batches the step time includes, and the script's waits for a CPU core and 
 it shares with the worker. This machine's time per step is that of the script's own steps,
 converted to the size of the jobs' steps. A worker's time lacks the costs of the script's loop.
 
+Other programs may have slowed down those few steps, also in ways that no wait shows. The jobs
+therefore limit the estimate: a machine that has computed a fraction of their samples in their time
+needs at most that time divided by the fraction.
+
 The run's time budget is the sum of its jobs' budgets. Its start-up lasts until the first job has
 been submitted, and its end has the rest. A script that has left a job or has had several also works
 by itself, so its process's time outside the jobs counts as computing.
 """
 
+import math
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -212,11 +217,17 @@ class ScriptClock:
             self.resume()
 
     def times(
-        self, jobs: Sequence[JobStatus], steps: Sequence[tuple[str, int]], *, is_restart: bool
+        self,
+        jobs: Sequence[JobStatus],
+        steps: Sequence[tuple[str, int]],
+        samples: Mapping[str, int] | None = None,
+        *,
+        is_restart: bool,
     ) -> RunTimes | None:
         """Return the times without the script's own part, which ``finish_times`` adds.
 
         ``steps`` has each job that the script has followed, with the number of its steps.
+        ``samples`` has each machine's samples in those steps, if they are known.
         A restarted script has not run beside all of its ``jobs``, so only their times are compared.
         Otherwise, the budget's start-up counts from the origin of the monotonic clock.
         """
@@ -243,6 +254,8 @@ class ScriptClock:
             best, alone_s = self.machine, sum(count for _, count in steps) * step_s
         elif step_s and not is_restart:  # the best machine would also take the own steps
             alone_s -= self._own_steps * self.step_s * (1 - fastest.alone_step_ms / 1e3 / step_s)
+        if samples and samples.get(best):
+            alone_s = min(alone_s, _alone_limit_s(known, total_s, samples, best))
         total_us, alone_us, queued_us = (max(int(1e6 * s), 0) for s in (total_s, alone_s, queued_s))
         parts = _summed_parts(known)
         if parts is not None and is_restart:
@@ -293,6 +306,17 @@ class ScriptClock:
         with suppress(OSError):  # the script has trained in a thread, which has ended
             self._waited_ns = self._run_queue.total_ns()
         return self._waited_ns + DEVICE_TURN.waited_ns
+
+
+def _alone_limit_s(
+    timings: Sequence[JobTiming], waited_s: float, samples: Mapping[str, int], best: str
+) -> float:
+    """Return the longest time for the jobs' steps on one machine that its share can explain."""
+    speedup = sum(samples.values()) / samples[best]
+    if speedup > 1 and any(one.regrouped and not one.single_node for one in timings):
+        return math.inf  # the script would also compute the padding
+    # A job's time includes its waits for the script's evaluations.
+    return speedup * min(waited_s, sum(one.seconds - one.start_up_seconds for one in timings))
 
 
 def _summed_parts(timings: Sequence[JobTiming]) -> TimeParts | None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from greedw_daemon.history.time_budget import BudgetCounter
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
+from greedw_p2p.description.program_settings import Regrouping
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
@@ -103,6 +104,7 @@ def timing_of(spec: JobSpec, times: JobTimes, rounds_done: int) -> JobTiming:
         machines=times.machines,
         single_node=times.is_solo,
         parallel_rounds=times.parallel_rounds,
+        regrouped=spec.regrouping is not Regrouping.NONE,
         budget=TimeBudget.of(times.parts),
     )
 

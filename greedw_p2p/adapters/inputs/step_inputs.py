@@ -12,7 +12,12 @@ from greedw_p2p.adapters.inputs.input_records import (
     Input,
     InputChange,
 )
-from greedw_p2p.adapters.inputs.input_rules import MODULE_ATTRIBUTES, is_adapter_hook, is_compiler_mark, unnamed_place
+from greedw_p2p.adapters.inputs.input_rules import (
+    MODULE_ATTRIBUTES,
+    is_adapter_hook,
+    is_compiler_mark,
+    unnamed_place,
+)
 from greedw_p2p.adapters.inputs.input_search import InputSearch
 from greedw_p2p.adapters.inputs.input_tables import InputTables, has_same_parts
 from greedw_p2p.adapters.objects.contents import (

@@ -39,7 +39,7 @@ def discarding_output(applies: Callable[[], bool]) -> Generator[None]:
 
 
 def without_own_output() -> AbstractContextManager[None]:
-    """Return the context of a check. A library's warning still appears, because it may not recur."""
+    """Return the context of a check. A library's warning may not recur, so it still appears."""
     thread = threading.get_ident()
 
     def is_own() -> bool:

@@ -136,6 +136,35 @@ def test_steps_of_a_job_count_at_their_own_size(best, followed_step_s, named, al
     assert (times.best, times.alone_us) == (named, alone_s * SECOND_US)
 
 
+@pytest.mark.parametrize(
+    ("samples", "job", "alone_s"),
+    [
+        ({"desk": 800, "shed": 0}, {"single_node": True}, 50),
+        ({"desk": 800, "shed": 0}, {"regrouped": True}, 50),
+        ({"desk": 640, "shed": 160}, {"single_node": True, "regrouped": True}, 62.5),
+        ({"desk": 400, "shed": 400}, {}, 100),
+        ({"desk": 400, "shed": 400}, {"regrouped": True}, 120),
+        ({"desk": 200, "shed": 600}, {}, 120),
+    ],
+)
+def test_slow_own_steps_give_no_speedup_that_the_shares_cannot_explain(
+    monkeypatch, samples, job, alone_s
+):
+    spent_s = [0]
+    monkeypatch.setattr(script_clock, "work_ns", lambda: sum(spent_s) * 10**9)
+    monkeypatch.setattr(script_clock.ProgramRunQueueWait, "total_ns", lambda _: 0)
+    clock = script_clock.ScriptClock()
+    clock.machine = "desk"
+    clock.note_own_steps(8, 1.2, delay_s=0)  # a load that shows in no wait for a core
+    with clock.excluding():
+        spent_s.append(TIMING.seconds)
+    status = SimpleNamespace(id="job", timing=replace(TIMING, queued_seconds=0, **job))
+
+    times = clock.times([status], [("job", 100)], samples, is_restart=False)
+
+    assert times.alone_us == alone_s * SECOND_US
+
+
 def test_each_training_of_a_script_counts_with_its_own_time_per_step():
     clock = script_clock.ScriptClock()
     clock.machine = "desk"

@@ -277,7 +277,7 @@ class ReportingTraining(Training):
 class TrackedTraining(ReportingTraining):
     def __init__(self, fold):
         super().__init__(fold)
-        self.tracker = csv.writer(open(f"{OUT}.sizes", "w", buffering=1))  # noqa: SIM115
+        self.tracker = csv.writer(open(f"{OUT}.sizes", "w", buffering=1))
 
     def report(self, text):
         self.tracker.writerow([text])

@@ -377,20 +377,25 @@ class TrainingProcess:
                 if job.run == self._record.id and job.id not in self._run.replaced
             )
             self._run.clock.machine = node.name
-        if times := self._run.clock.times(jobs, steps, is_restart=self._is_restart):
+        has_shares = bool(self._run.clock.machine) and dict(steps).keys() <= {j.id for j in jobs}
+        try:
+            for job in jobs if has_shares else ():
+                # Only a restart has used jobs that this process has not followed.
+                if (used := dict(steps).get(job.id, None if self._is_restart else 0)) != 0:
+                    samples.update(samples_of(client, job, used))
+        except DaemonError:
+            has_shares = False
+        known = samples if has_shares else None
+        if times := self._run.clock.times(jobs, steps, known, is_restart=self._is_restart):
             if delay_s := self._run.other_load.delay_s:
                 times = msgspec.structs.replace(times, best="")
                 write_load_note(self._execution.path, delay_s)
             write_times(self._execution.path, times)
-        if self._run.clock.machine and dict(steps).keys() <= {job.id for job in jobs}:
+        if has_shares:
             batch = jobs[-1].batch if jobs else 1
             samples[self._run.clock.machine] += sum(
                 round(one.steps * (one.step_samples or batch)) for one in self._run.own_work
             )
-            for job in jobs:
-                # Only a restart has used jobs that this process has not followed.
-                if (used := dict(steps).get(job.id, None if self._is_restart else 0)) != 0:
-                    samples.update(samples_of(client, job, used))
             subject = "Samples known after the restart" if self._is_restart else "Samples"
             write_shares(self._execution.path, shares_text(samples, subject))
 
