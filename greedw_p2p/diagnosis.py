@@ -25,12 +25,15 @@ class Diagnosis(Record, frozen=True, order=True):
     cause: Cause = Cause.UNSPECIFIED
     subject: Annotated[str, msgspec.Meta(max_length=SUBJECT_BYTES_MAX)] = ""
     location: Annotated[str, msgspec.Meta(max_length=LOCATION_BYTES_MAX)] = ""
+    has_remedy: bool = False
+    """Whether the error has a hint, which no general advice must follow."""
 
     @classmethod
     def of(cls, error: BaseException, location: str = "") -> "Diagnosis":
         """Return the diagnosis of an error."""
         cause, subject = cause_and_subject(error)
-        return cls(cause, _cut(subject, SUBJECT_BYTES_MAX), _cut(location, LOCATION_BYTES_MAX))
+        texts = _cut(subject, SUBJECT_BYTES_MAX), _cut(location, LOCATION_BYTES_MAX)
+        return cls(cause, *texts, has_remedy=bool(getattr(error, "hint", "")))
 
     def locate(self, text: str) -> str:
         """Return the accompanying text, preceded by the location if there is one."""

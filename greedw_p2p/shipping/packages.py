@@ -176,7 +176,7 @@ def replace_install_commands(hint: str, remedy: str) -> str:
 
 @contextmanager
 def naming_indirect_packages(directory: Path) -> Generator[None]:
-    """Add the indirect packages that this interpreter lacks to the hint of a program's error."""
+    """Add the packages that this interpreter lacks, or has in other versions, to a hint."""
     try:
         yield
     except DataSetError as error:
@@ -189,6 +189,11 @@ def naming_indirect_packages(directory: Path) -> Generator[None]:
                 f"The submitting machine also has {names}, which the program may need; "
                 f"{_INSTALL_HINT}{install_command(list(map(str, lacking)))}"
             )
+        is_different = error.cause is Cause.NOT_ADMITTED
+        if is_different and (others := version_mismatches(listed.imported)):
+            names = format_names([f"{one.distribution} {version}" for one, version in others])
+            command = install_command([str(one) for one, _ in others])
+            hints.append(f"This machine has other versions: {names}; {_INSTALL_HINT}{command}")
         if not (hint := "\n".join(hints)):
             raise
         # The hint for a missing module guesses the distribution's name from the module's.

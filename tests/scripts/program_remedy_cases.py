@@ -413,4 +413,26 @@ OPTIONS = {
     "data option": arrays("reads its own data", "omit the data option", "", start="--data ."),
 }
 
-PROGRAM_CASES = FILES | DATA | MODELS | LOSSES | METRICS | OPTIMIZERS | ARRAYS | OPTIONS
+FREE_MEMORY = """
+          from greedw_daemon.system.measurements import fix_memory
+          fix_memory({} * 2**20)
+"""
+
+MEMORY = {
+    "large model": case("MiB of memory", "use a smaller model", FREE_MEMORY.format(20) + """
+        - def model():
+        -     return nn.Sequential(nn.Linear(4, 2048), nn.Linear(2048, 2048), nn.Linear(2048, 2))
+    """),
+    "large activations": case("MiB of memory", "--micro-batch 2", FREE_MEMORY.format(200) + """
+          def loss(model, batch):
+              return mean(model, batch) * torch.ones(len(batch[0]), 2**22).max()
+    """, "--micro-batch 2", "--micro-batch 16"),
+    "failed allocation": case("do not fit in memory", "a smaller --micro-batch", """
+          def loss(model, batch):
+              if len(batch[0]) == 16:
+                  raise MemoryError
+              return mean(model, batch)
+    """, "--micro-batch 4", "--micro-batch 16"),
+}  # fmt: skip
+
+PROGRAM_CASES = MEMORY | FILES | DATA | MODELS | LOSSES | METRICS | OPTIMIZERS | ARRAYS | OPTIONS

@@ -2,7 +2,9 @@
 
 import re
 import shlex
+import shutil
 import sys
+import sysconfig
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import indent
@@ -14,6 +16,7 @@ from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.runs.directory import RunDirectory
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, assert_both_compute
 from tests.scripts.remedy_cases import CASES, HOST_CASES, PRELUDE, RANK_CASES
+from tests.support.landlock import HIDE_LANDLOCK, needs_landlock
 
 pytestmark = [
     pytest.mark.slow,
@@ -21,7 +24,15 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("lightning"), reason="pip install -r tests/frameworks.txt"),
 ]
 
-OTHER_WAYS = "--ranks all", "--on ", "--ignore-checks", "Alternatively", ": python "
+OTHER_WAYS = (
+    "--ranks all",
+    "--on ",
+    "--ignore-checks",
+    "Alternatively",
+    ": python ",
+    "train without",
+    "Too few machines",
+)
 """Recommendations that fit almost any obstacle, and must not follow a specific remedy."""
 
 
@@ -117,6 +128,86 @@ def test_machine_computes_after_the_remedy_for_its_setting(greedw, form, setting
     cluster.wait_for_members("ab")
 
     assert_both_compute(greedw(*command, limit_s=WAIT_S))
+
+
+@needs_landlock
+def test_machine_computes_once_it_has_landlock(greedw, form, tmp_path):
+    (hook := tmp_path / "hook").mkdir()
+    (hook / "sitecustomize.py").write_text(HIDE_LANDLOCK)
+    cluster = form("a", "b", a=ENVIRONMENT, b=ENVIRONMENT | {"PYTHONPATH": str(hook)})
+    Path("script.py").write_text(f"{PRELUDE}loop()")
+    command = "run", "--state-dir", cluster.first.state_dir, "--together", "script.py"
+    refused = " ".join(greedw(*command, limit_s=WAIT_S).err.split())
+    assert "with Landlock enabled" in refused, refused
+    assert not any(way in refused for way in OTHER_WAYS), refused
+
+    (hook / "sitecustomize.py").unlink()
+    cluster.restart("b")
+    cluster.wait_for_members("ab")
+
+    assert_both_compute(greedw(*command, limit_s=WAIT_S))
+
+
+def install_scale(directory, version):
+    """Install a package whose constant is its version."""
+    (metadata := directory / "scale-0.dist-info").mkdir(parents=True, exist_ok=True)
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: scale\nVersion: {version}\n")
+    (metadata / "RECORD").write_text("scale.py,,\n")
+    (directory / "scale.py").write_text(f"FACTOR = {version}")
+    shutil.rmtree(directory / "__pycache__", ignore_errors=True)
+
+
+def test_machine_computes_once_it_has_the_scripts_package_version(
+    greedw, form, tmp_path, monkeypatch
+):
+    homes = {name: tmp_path / name for name in "ab"}
+    sites = {
+        name: Path(sysconfig.get_path("purelib", "posix_user", {"userbase": home}))
+        for name, home in homes.items()
+    }
+    install_scale(sites["a"], 1)
+    install_scale(sites["b"], 2)
+    settings = {name: ENVIRONMENT | {"PYTHONPATH": str(site)} for name, site in sites.items()}
+    cluster = form("a", "b", **settings)
+    monkeypatch.setenv("PYTHONPATH", str(sites["a"]))
+    scaled = "import scale\nloop(lambda model, batch: scale.FACTOR * loss(model, batch))"
+    Path("script.py").write_text(PRELUDE + scaled)
+    command = "run", "--state-dir", cluster.first.state_dir, "--together", "script.py"
+    refused = " ".join(greedw(*command, limit_s=WAIT_S).err.split())
+    assert re.search(r"other versions: scale 2; .* install .*scale==1", refused), refused
+
+    install_scale(sites["b"], 1)
+
+    assert_both_compute(greedw(*command, limit_s=WAIT_S))
+
+
+SUBCLASS = """
+import fixed_measurements
+fixed_measurements.fix_speeds()
+fixed_measurements.fix_hand_over()
+def slow_loss(model, batch):
+    fixed_measurements.work(0.004 * len(batch[0]), clock_factor=100)
+    return loss(model, batch)
+class Tagged(torch.Tensor):
+    pass
+{}
+model.register_buffer("tag", torch.ones(1).as_subclass(Tagged))
+for step in greedw.train(model, DataLoader(data, 8), sgd, slow_loss, epochs=8):
+    pass
+"""
+
+
+def test_job_takes_over_after_the_remedy_for_a_class_of_tensors(run):
+    Path("script.py").write_text(PRELUDE + SUBCLASS.format(""))
+    refused = run("--env OWN_STEPS=5 script.py").err
+    assert "allow with torch.serialization.add_safe_globals()" in refused, refused
+    remedy = "torch.serialization.add_safe_globals([Tagged])"
+    Path("script.py").write_text(PRELUDE + SUBCLASS.format(remedy))
+
+    done = run("--env OWN_STEPS=5 script.py")
+
+    assert (done.code, "warning: " in done.err) == (0, False), done.err
+    assert re.search(r"Samples.* b [1-9]\d* %", done.err), done.err
 
 
 def test_added_machine_computes_after_a_run_without_another_one(greedw, start_greedw, prepare):

@@ -146,7 +146,8 @@ class SharedMemory:
         message = f"cannot reserve {needed / MIB:.1f} MiB of memory for gradients"
         available = available_bytes()
         if needed > available:
-            raise JobError(f"{message}: this host has {available / MIB:.1f} MiB left")
+            left = f"this host has {available / MIB:.1f} MiB left"
+            raise JobError(f"{message}: {left}; use a smaller model")
         try:
             if is_large(layout):
                 os.ftruncate(descriptor, total)

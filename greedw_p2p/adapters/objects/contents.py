@@ -60,6 +60,8 @@ _PROXIED: Final = ("mapping",)
 _NUMPY_DTYPES: Final = frozenset({torch.float32, torch.int64})
 """The most common dtypes, whose small tensors are hashed with fewer calls."""
 
+_PLAIN_DISPATCH: Final[object] = vars(torch.Tensor)["__torch_dispatch__"]
+
 _HASHED_BYTES_MAX: Final = 2**32
 """A larger array may map a file, so only evenly spaced rows are hashed. Records divide it first."""
 
@@ -436,6 +438,9 @@ def _columns_digest(dtype: object, columns: Any, arrays: list[Any] | None) -> in
 
 def _tensor_digest(tensor: Tensor) -> int:
     values = tensor.detach()
+    kind: Any = type(values)
+    if kind is not torch.Tensor and kind.__torch_dispatch__ is _PLAIN_DISPATCH:
+        values = values.as_subclass(torch.Tensor)  # it has its own memory, unlike a wrapper
     is_plain = type(values) is torch.Tensor and values.layout == torch.strided
     if not is_plain or values.is_meta or values.is_quantized or values.is_nested:
         return version_of(tensor)

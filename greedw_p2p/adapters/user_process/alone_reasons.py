@@ -18,8 +18,8 @@ from greedw_p2p.programs.host import print_note, print_warning
 from greedw_p2p.shipping.hosted_scripts import script_machine
 
 NOT_FASTER: Final = (
-    "the cluster would not be clearly faster. Larger batches, faster links or --fastest can change "
-    "that"
+    "the cluster would not be clearly faster. To find the bottleneck, use greedw check with the "
+    "same arguments"
 )
 TOO_SHORT: Final = "its training was too short for a hand-over"
 UNSENT: Final = (

@@ -116,7 +116,7 @@ class LostWorkers:
         faults = self.faults()
         diagnosis = primary_diagnosis(fault.diagnosis for fault in faults)
         lines = [*map(str, faults or (_MEMBERS_LEFT,)), *excluded]
-        if diagnosis.cause is Cause.NOT_ADMITTED:
+        if diagnosis.cause is Cause.NOT_ADMITTED and not diagnosis.has_remedy:
             lines.append(ADMISSION_HINT)
         return job.ended(JobPhase.FAILED, "\n".join(lines), diagnosis)
 

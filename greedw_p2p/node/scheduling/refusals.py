@@ -127,9 +127,10 @@ class Refusals:
                 for member, reason in self.reasons.items()
             )
         )
-        others = [m for m, one in self._diagnoses.items() if one.cause not in _CAUSES_WITH_REMEDIES]
+        others = [member for member, one in self._diagnoses.items() if not _has_remedy(one)]
         ending = "" if origin in self.reasons else _exclusion_hint(context, spec, others)
-        ending = ending or self._unsuitable_hint(context, spec)
+        if others and not ending:
+            ending = self._unsuitable_hint(context, spec)
         if awaited and needs_all_answers(spec):
             names = join_names(sorted(context.name_of(member.node) for member in awaited))
             ending = f"\nNot checked (no answer in time): {names}{ending}"
@@ -159,6 +160,10 @@ class Refusals:
         )
 
 
+def _has_remedy(diagnosis: Diagnosis) -> bool:
+    return diagnosis.has_remedy or diagnosis.cause in _CAUSES_WITH_REMEDIES
+
+
 def grouped(refusals: Iterable[Refusal]) -> list[tuple[str, str]]:
     """Return each distinct reason once, after the names of its machines."""
     groups: dict[str, list[Refusal]] = {}
@@ -180,4 +185,4 @@ def _exclusion_hint(context: Context, spec: JobSpec, refused: Collection[MemberI
         return ""
     names = sorted(context.name_of(member.node) for member in refused)
     pronoun = "it" if len(names) == 1 else "them"
-    return f"\nOr train without {pronoun}: {' '.join(f'--without {name}' for name in names)}"
+    return f"\nTo train without {pronoun}: {' '.join(f'--without {name}' for name in names)}"

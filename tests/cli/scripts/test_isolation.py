@@ -247,6 +247,8 @@ def test_kernel_denies_a_members_other_writes(run, out):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_visible", [True, False])
 def test_member_without_landlock_refuses_a_project_that_it_sees(run, out, tmp_path, is_visible):
+    if is_visible:  # the refusal reads whether the job has --ignore-checks
+        pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
     project = {str(out if is_visible else tmp_path / "elsewhere"): os.curdir}
     layout = FileLayout(encoded(project), spellings=encoded(project))
     (tmp_path / "state/programs/1/files" / LAYOUT_FILE).write_bytes(record.pack(layout))

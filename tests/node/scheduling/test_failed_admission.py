@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from greedw_p2p.diagnosis import Diagnosis
-from greedw_p2p.errors import Cause
-from greedw_p2p.node.events import JobStored, SubmitJob
+from greedw_p2p.errors import Cause, DataSetError
+from greedw_p2p.node.events import JobRefused, JobStored, SubmitJob
 from greedw_p2p.node.scheduling.queue_storage import REFUSED_RETRY_US
 from greedw_p2p.node.scheduling.refusals import ADMISSION_HINT
 from greedw_p2p.testing.cluster import SimCluster
@@ -62,6 +62,16 @@ def test_job_is_refused_with_its_cause_and_a_remedy_if_no_member_is_admitted():
     reply = reply_to(cluster, 0, cluster.submit(0, without=[0]))
     assert reply.error == f"host-1 cannot run it: {REASON}\n{ADMISSION_HINT}"
     assert reply.diagnosis == NOT_ADMITTED
+
+
+@pytest.mark.parametrize(("cause", "without"), [(Cause.NOT_ADMITTED, [0]), (Cause.UNSPECIFIED, [])])
+def test_refusal_with_its_own_remedy_gets_no_general_one(monkeypatch, cause, without):
+    cluster = SimCluster.formed(2 if without else 3, seed=1)
+    fail_admission(cluster.hosts[1])
+    diagnosis = Diagnosis.of(DataSetError(REASON, hint="seed it", cause=cause))
+    rewrite_events(monkeypatch, cluster.hosts[1], JobRefused, diagnosis=diagnosis)
+    reply = reply_to(cluster, 0, cluster.submit(0, without=without))
+    assert reply.error == f"host-1 cannot run it: {REASON}"
 
 
 @pytest.mark.parametrize(("field", "refusals"), [("unsuitable_nodes", 0), ("late_nodes", 1)])

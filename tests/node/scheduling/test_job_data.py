@@ -69,7 +69,7 @@ def test_job_with_unavailable_data_is_refused_naming_all_members_that_lack_it() 
     (reply,) = cluster.hosts[0].replies
     assert reply.error == (
         "host-1 and host-2 cannot run it: host-0: it does not have the bytes\n"
-        "Or train without them: --without host-1 --without host-2"
+        "To train without them: --without host-1 --without host-2"
     )
     assert all(not host.workers for host in cluster.hosts[1:])
 
@@ -83,7 +83,7 @@ def test_refusal_lists_every_member_that_cannot_run_the_job() -> None:
     cluster.run_until(lambda: cluster.hosts[0].replies != [], within_us=5 * SECOND_US)
     assert cluster.hosts[0].replies[0].error == (
         "host-1 and host-3 cannot run it: no data\nhost-2 cannot run it: no room\n"
-        "Or train without them: --without host-1 --without host-2 --without host-3"
+        "To train without them: --without host-1 --without host-2 --without host-3"
     )
 
 
@@ -115,7 +115,7 @@ def test_refusal_waits_for_members_that_load_slowly_and_groups_equal_reasons() -
         "packages and data were not checked yet. If their owners trust the cluster, run on each: "
         "greedw up --programs --packages\n"
         "host-3 and host-4 cannot run it: no file 'x.csv'\n"
-        "Or train without them: --without host-3 --without host-4"
+        "To train without them: --without host-3 --without host-4"
     )
     assert [note.event for note in cluster.hosts[1].notes].count("job refused here") == 1
 

@@ -202,7 +202,7 @@ def test_job_that_cannot_start_fails_with_its_reason_and_the_next_one_runs() -> 
     reason = wait_for_state(cluster, failing, "failed").reason
     assert reason == (
         "host-1 and host-2 cannot run it: no module named timm\n"
-        "Or train without them: --without host-1 --without host-2"
+        "To train without them: --without host-1 --without host-2"
     )
     wait_for_state(cluster, following, "finished")
     assert not any(failing in host.workers for host in cluster.hosts)

@@ -401,7 +401,7 @@ def test_refused_job_is_unloaded_everywhere_although_a_commit_is_lost() -> None:
     cluster.submit(2)
     cluster.run_until(lambda: errors_of(cluster, 2) != [], within_us=20 * SECOND_US)
     assert errors_of(cluster, 2) == [
-        "host-1 cannot run it: no data\nOr train without it: --without host-1"
+        "host-1 cannot run it: no data\nTo train without it: --without host-1"
     ]
     cluster.run_until(
         lambda: (
@@ -426,7 +426,7 @@ def test_job_is_refused_when_a_worker_dies_before_the_start(victim: int) -> None
     # The refusal is delayed briefly, because the slow member may also refuse.
     cluster.run_until(lambda: errors_of(cluster, 0) != [], within_us=3 * SECOND_US)
     # The node at which the job was submitted cannot be excluded.
-    hint = f"\nOr train without it: --without host-{victim}" if victim else ""
+    hint = f"\nTo train without it: --without host-{victim}" if victim else ""
     why = f"host-{victim} cannot run it: worker died: signal 9"
     assert errors_of(cluster, 0) == [f"{why}{hint}"]
     assert cluster.oracle.rounds == 0

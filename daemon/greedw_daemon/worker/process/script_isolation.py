@@ -130,10 +130,7 @@ def refuse_visible_project(directory: Path) -> None:
         raise AdmissionError(
             f"this machine has no Landlock, so a repetition of the script's set-up could change "
             f"the files in {visible}",
-            hint=(
-                "use Linux 5.13 or newer, with Landlock enabled and allowed in containers; or "
-                "accept that with: greedw run --ignore-checks"
-            ),
+            hint="use Linux 5.13 or newer, with Landlock enabled and allowed in containers",
         )
 
 

@@ -35,11 +35,13 @@ def check_vectors(spec: JobSpec, free: Callable[[], int] = available_bytes) -> N
     """
     needed_bytes = footprint_bytes(spec)
     if needed_bytes > (available := free()):
-        raise _too_large(
-            needed_bytes,
-            available,
-            "train with --optimizer sgd, which keeps no optimizer state",
-        )
+        hint = "use a smaller model"
+        if needed_bytes - spec.sizes.optimizer_bytes <= available:
+            hint = (
+                "use SGD, which keeps no optimizer state: --optimizer sgd, or torch.optim.SGD if "
+                "your code creates the optimizer"
+            )
+        raise _too_large(needed_bytes, available, hint)
 
 
 def check_micro_batch(
