@@ -2,7 +2,7 @@
 
 It serves the same requests as a worker process (``main.py``), but needs the *turn* on the script's
 objects (``shared_objects.py``). The script offers the turn while it waits for its job, and gets it
-back between two requests.
+back between two requests. The output of its steps stays private (``step_output.py``).
 
 The thread may end at any time. If the job still runs, the daemon then starts a worker process, as
 after a crash.
@@ -40,7 +40,7 @@ from greedw_daemon.worker.messages import (
 from greedw_daemon.worker.process.thread_loading import ThreadJobLoader
 from greedw_daemon.worker.resources import AUTO, WorkerResources
 from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
-from greedw_p2p.adapters.user_process.step_output import StepWriteError
+from greedw_p2p.adapters.user_process.step_output import StepWriteError, private_output
 from greedw_p2p.record import unpack
 
 SOCKET_NAME: Final = "worker.sock"
@@ -185,7 +185,7 @@ class WorkerThread:
             elif request is not None or runner.has_background_work:
                 self._take_turn(channel, loader)
                 try:
-                    with objects.lent():
+                    with objects.lent(), _private_output():
                         self._work(request, channel, runner, loader)
                 finally:
                     self._return_turn()
@@ -253,6 +253,12 @@ class WorkerThread:
         if self._is_ending or any(found != select.POLLIN for found in ready.values()):
             raise _EndError
         return bool(ready)
+
+
+def _private_output() -> AbstractContextManager[None]:
+    """Also cover the threads that Python does not know, such as autograd's for a GPU."""
+    others = {one.ident for one in threading.enumerate()} - {threading.get_ident()}
+    return private_output(lambda: threading.get_ident() not in others)
 
 
 def _listen(path: Path) -> socket.socket:

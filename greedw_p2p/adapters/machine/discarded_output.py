@@ -2,9 +2,9 @@
 
 import logging
 import sys
-import threading
 from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from typing import Any, Final
 
 from greedw_p2p import patches
@@ -12,6 +12,8 @@ from greedw_p2p.adapters.script_code.origins import call_stack, module_name
 from greedw_p2p.adapters.script_code.own_code import is_own_module
 
 _INTERMEDIARIES: Final = frozenset({__name__, "logging"})
+_IS_CHECK: Final = ContextVar("is_check", default=False)
+"""False in the script's other threads."""
 
 
 @contextmanager
@@ -38,15 +40,20 @@ def discarding_output(applies: Callable[[], bool]) -> Generator[None]:
             is_open = False  # a new handler or progress bar may keep the stream
 
 
-def without_own_output() -> AbstractContextManager[None]:
+@contextmanager
+def without_own_output() -> Generator[None]:
     """Return the context of a check. A library's warning may not recur, so it still appears."""
-    thread = threading.get_ident()
+    token = _IS_CHECK.set(True)
+    try:
+        with discarding_output(_is_own_output_of_check):
+            yield
+    finally:
+        _IS_CHECK.reset(token)
 
-    def is_own() -> bool:
-        callers = (one for one in map(module_name, call_stack()) if one not in _INTERMEDIARIES)
-        return threading.get_ident() == thread and is_own_module(next(callers, None))
 
-    return discarding_output(is_own)
+def _is_own_output_of_check() -> bool:
+    callers = (one for one in map(module_name, call_stack()) if one not in _INTERMEDIARIES)
+    return _IS_CHECK.get() and is_own_module(next(callers, None))
 
 
 class _Stream:

@@ -11,8 +11,7 @@ Rules:
    them, and restores these changes at its end.
 2. The script sees none of the worker's writes. One that cannot be undone is ``damage``, after which
    only a restart has the script's values.
-3. The output of the worker's steps stays private (``step_output.py``).
-4. A script whose steps need more than this exchange has an ``exchange_obstacle``.
+3. A script whose steps need more than this exchange has an ``exchange_obstacle``.
 """
 
 import copy
@@ -31,7 +30,7 @@ from greedw_p2p.adapters.recipes.recipe import Recipe
 from greedw_p2p.adapters.recipes.scheduler_state import is_standard_schedule, owned_objects
 from greedw_p2p.adapters.recipes.weight_averages import averages_of
 from greedw_p2p.adapters.script_code.origins import class_of, module_of
-from greedw_p2p.adapters.user_process.step_output import possible_tracker, private_output
+from greedw_p2p.adapters.user_process.step_output import possible_tracker
 from greedw_p2p.programs.generators import ProgramGenerators
 from greedw_p2p.programs.type_guards import attributes_of
 from greedw_p2p.pytorch.model.compiled import compiled_graphs
@@ -173,7 +172,6 @@ class SharedObjects:
             turn.callback(self._undo_writes, {one.identity for one in of_script})
             self._exchange()
             turn.callback(self._exchange)
-            turn.enter_context(private_output())
             yield
 
     def _changes(self) -> list[InputChange]:

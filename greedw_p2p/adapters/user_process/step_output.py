@@ -12,8 +12,7 @@ A step has three ways to produce output, and each has a rule that needs no name 
 
 import io
 import os
-import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, ModuleType
@@ -117,15 +116,14 @@ def _only_computes(module: str) -> bool:
 
 
 @contextmanager
-def private_output() -> Generator[None]:
-    """Return the context of a turn. It applies to this thread, its forks and all new threads.
+def private_output(is_of_worker: Callable[[], bool]) -> Generator[None]:
+    """Return the context of a turn. ``is_of_worker`` classifies the calling thread.
 
     Raises:
         StepWriteError: the script's code would have changed a file.
     """
-    others = {one.ident for one in threading.enumerate()} - {threading.get_ident()}
     with (
-        discarding_output(lambda: threading.get_ident() not in others),
+        discarding_output(is_of_worker),
         reporting_file_uses(_refuse_write, NATIVE_FUNCTIONS, in_forks=True),
     ):
         yield
