@@ -232,11 +232,17 @@ def test_added_machine_computes_after_a_run_without_another_one(greedw, start_gr
 
 
 LARGE_MODEL = """
-from fixed_measurements import fix_speeds, work
+import time
+from fixed_measurements import fix_speeds, measurements
 fix_speeds()
+def work(seconds):  # a lab times its workers by their CPU time, which omits a sleep
+    end_s = time.thread_time() + seconds
+    while time.thread_time() < end_s:
+        pass
+    measurements.advance_clock(seconds)
 model = nn.Sequential(nn.Linear(4, 1024), nn.Linear(1024, 1024), nn.Linear(1024, 2))
 def slow_loss(model, batch):
-    work((0.055 if "GREEDW_MEMBER" in os.environ else 0.05) * len(batch[0]))
+    work(0.15 * len(batch[0]))
     return loss(model, batch)
 sgd = torch.optim.SGD(model.parameters(), 0.001)
 for step in greedw.train(model, DataLoader(data, 8), sgd, slow_loss, steps=20_000):
@@ -275,7 +281,7 @@ def test_second_machine_computes_after_the_remedy_for_slow_links(start_greedw, p
         assert viewer.returncode == 0
         return errors
 
-    assert "--fastest" in errors_of("script.py", has_declined)
+    assert "greedw run --fastest" in errors_of("script.py", has_declined)
 
     assert "The job continues the training" in errors_of("--fastest script.py", has_shared_rounds)
 
