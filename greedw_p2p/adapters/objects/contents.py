@@ -60,6 +60,8 @@ _PROXIED: Final = ("mapping",)
 _NUMPY_DTYPES: Final = frozenset({torch.float32, torch.int64})
 """The most common dtypes, whose small tensors are hashed with fewer calls."""
 
+_PLAIN_DISPATCH: Final[object] = vars(torch.Tensor)["__torch_dispatch__"]
+
 _HASHED_BYTES_MAX: Final = 2**32
 """A larger array may map a file, so only evenly spaced rows are hashed. Records divide it first."""
 
@@ -284,7 +286,8 @@ def digest_of(  # noqa: PLR0911
     Args:
         value: the data.
         is_opened: selects further objects that count by their attributes, and not by identity.
-        joins_tensors: whether a container's small tensors are hashed together, for speed.
+        joins_tensors: whether a container's small tensors are hashed together, for speed, and
+            the attributes of its arrays count too.
         arrays: receives the arrays, tensors and frames within a container or a frame's cells.
     """
     if is_frame(value):
@@ -311,10 +314,22 @@ def digest_of(  # noqa: PLR0911
         return _identities_digest(value)
     if arrays is not None:
         arrays += pickler.arrays + tensors
+    if joins_tensors:
+        state.update(_attributes_digest([*filter(_is_array, pickler.arrays), *tensors]))
     if not tensors:
         return state.intdigest()
     layout, values = joined(tensors)
     return hash((state.intdigest(), layout, *map(_tensor_digest, values)))
+
+
+def _is_array(value: object) -> bool:
+    return is_a(value, ARRAYS)
+
+
+def _attributes_digest(arrays: list[Any]) -> bytes:
+    # Unlike ``vars``, this creates no dict for the many arrays without attributes.
+    states = list(map(object.__getstate__, arrays))
+    return str(digest_of(states)).encode() if any(states) else b""
 
 
 def is_mapped(value: Any) -> bool:  # noqa: ANN401
@@ -423,6 +438,9 @@ def _columns_digest(dtype: object, columns: Any, arrays: list[Any] | None) -> in
 
 def _tensor_digest(tensor: Tensor) -> int:
     values = tensor.detach()
+    kind: Any = type(values)
+    if kind is not torch.Tensor and kind.__torch_dispatch__ is _PLAIN_DISPATCH:
+        values = values.as_subclass(torch.Tensor)  # it has its own memory, unlike a wrapper
     is_plain = type(values) is torch.Tensor and values.layout == torch.strided
     if not is_plain or values.is_meta or values.is_quantized or values.is_nested:
         return version_of(tensor)
