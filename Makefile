@@ -48,14 +48,14 @@ $(PARTS): export TESTS_NEED_SYSTEM = 1
 part-quick:
 	$(RESUMING_PYTEST)
 
-SCRIPT_TESTS = $(addprefix tests/,scripts adapters cli/scripts description pytorch)
+SCRIPT_TESTS = $(addprefix tests/,scripts cli/scripts description compute/pytorch)
 part-scripts:
 	$(RESUMING_PYTEST) -m slow $(SCRIPT_TESTS)
 
 part-shell:
 	$(RESUMING_PYTEST) -m slow tests/shell
 
-CORE_TESTS = $(addprefix tests/,links log node plan reduction simulation wire)
+CORE_TESTS = $(addprefix tests/,cluster links plan reduction simulation wire)
 part-core:
 	$(RESUMING_PYTEST) -m slow $(CORE_TESTS)
 
@@ -76,7 +76,7 @@ fewer-collections:
 # Tests of the code that must give equal results on every node. Run it with several values of
 # PYTHONHASHSEED.
 determinism:
-	$(PYTHON) -m pytest -q tests/explain tests/links tests/log tests/membership tests/node tests/plan
+	$(PYTHON) -m pytest -q tests/cluster/log tests/cluster/membership tests/cluster/node tests/links tests/plan
 
 # Run before a release and after any protocol change. It needs over two hours of CPU time, which is
 # too long for .ci/run. The mutants are planted bugs, and each must be found.
@@ -98,7 +98,7 @@ mutants:
 
 # A million mutated frames, 400,000 out-of-order messages, and ten minutes for each parser of files.
 fuzz:
-	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/node/test_message_fuzzing.py
+	GREEDW_FUZZ=20 $(PYTHON) -m pytest tests/wire/test_mutated_frames.py tests/cluster/node/test_message_fuzzing.py
 	for name in declarations ignore-files edges; do \
 		$(PYTHON) -m tests.limits.fuzzers $$name --seconds 600 --first $$(date +%s) || exit; done
 

@@ -9,16 +9,16 @@ import sys
 from itertools import product
 from typing import Final
 
+from greedw_p2p.cluster.log import hand_over
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import EntryIndex, Incarnation, NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import LinkCell, Source
 from greedw_p2p.links.scale import code_of_cost, code_of_latency
-from greedw_p2p.log import hand_over
 from greedw_p2p.plan.mode_choice import choose_mode
 from greedw_p2p.plan.mode_records import ModeOptions, StepTime
 from greedw_p2p.plan.stripe_selection import select_stripes
-from greedw_p2p.view import View, Workload
+from greedw_p2p.plan.view import View, Workload
 from report import table
 
 STEPS: Final = 550

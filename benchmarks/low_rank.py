@@ -18,11 +18,11 @@ import numpy as np
 import torch
 from torch import nn
 
+from greedw_p2p.compute.programs.factor_layout import factor_layout
+from greedw_p2p.compute.programs.flat_layout import FlatLayout, TrainedArray
+from greedw_p2p.compute.pytorch.training.compressor import Compressor
 from greedw_p2p.kernels import quantization
 from greedw_p2p.kernels.arrays import ALIGNED_FLOATS
-from greedw_p2p.programs.factor_layout import factor_layout
-from greedw_p2p.programs.flat_layout import FlatLayout, TrainedArray
-from greedw_p2p.pytorch.training.compressor import Compressor
 from report import table
 
 sys.path.append(str(Path(__file__).with_name("models")))

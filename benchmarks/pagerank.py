@@ -24,8 +24,8 @@ from numpy.typing import NDArray
 from greedw_daemon.checkpoints.pagerank_scores import Ranking, ranking_of
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.harness.cluster import LocalCluster
+from greedw_p2p.cluster.log.entry import Entry
 from greedw_p2p.data.graphs.graph import Graph, load_graph
-from greedw_p2p.log.entry import Entry
 from support import Training
 
 DAMPING: Final = 0.85

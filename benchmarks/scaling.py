@@ -32,6 +32,8 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.whole_run_calls import ChooseHosts, StopWholeRuns, SubmitWholeRun
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.whole_runs.directories import read_host_queue, read_sent_run
+from greedw_p2p.cluster.whole_runs.records import HostPhase
+from greedw_p2p.compute.shipping.ignore_rules import IGNORE_FILE, IgnoredPaths
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.data.graphs.graph import summarize_graph
 from greedw_p2p.errors import DaemonError
@@ -39,10 +41,8 @@ from greedw_p2p.ids import Incarnation, JobId
 from greedw_p2p.limits import MEMBERS_MAX
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.shipping.ignore_rules import IGNORE_FILE, IgnoredPaths
+from greedw_p2p.plan.view import RoundReport, View, ViewDelta, Workload
 from greedw_p2p.sizes import format_size
-from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
-from greedw_p2p.whole_runs.records import HostPhase
 from report import failed, table
 from support import node_cell, view_of
 

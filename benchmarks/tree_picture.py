@@ -20,7 +20,7 @@ from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import RoundReport, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, ViewDelta, Workload
 
 _NODES: Final = [NodeId(f"{number:032x}") for number in range(8)]
 MACHINES: Final = {NodeId(id_): one for id_, one in PROFILES["unequal"].conditions(_NODES).items()}

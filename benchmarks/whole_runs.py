@@ -32,9 +32,9 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.namespace_network import NamespaceNetwork, run_command
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.whole_runs.directories import read_sent_run
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.whole_runs.sent_run import SentPhase
 from idle import sent_bytes
 from report import failed, spread, table
 

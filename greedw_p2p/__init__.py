@@ -19,18 +19,18 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from greedw_p2p.cluster.node.context import Boot
+    from greedw_p2p.cluster.node.core import Node
     from greedw_p2p.errors import GreedwError
-    from greedw_p2p.node.context import Boot
-    from greedw_p2p.node.core import Node
     from greedw_p2p.plan.planner import make_plan
     from greedw_p2p.testing.cluster import SimCluster
 
 __all__ = ["Boot", "GreedwError", "Node", "SimCluster", "make_plan"]
 
 _MODULE_BY_NAME: Final = {
-    "Boot": "node.context",
+    "Boot": "cluster.node.context",
     "GreedwError": "errors",
-    "Node": "node.core",
+    "Node": "cluster.node.core",
     "SimCluster": "testing.cluster",
     "make_plan": "plan.planner",
 }

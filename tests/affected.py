@@ -18,17 +18,22 @@ EVERYTHING = "*"
 
 # Each group is a list of patterns below tests/.
 CLUSTER = (
-    "description executor explain links log membership node plan reduction simulation wire"
+    "cluster/executor cluster/log cluster/membership cluster/node description links plan"
+    " reduction simulation wire"
     " shell/test_fa*.py shell/test_training*.py"
 )
-MEMBERS = "daemon shell/test_members.py shell/test_hosts.py shell/test_behind_routers.py"
-JOBS = "compute data jobs worker shell stored"
+DAEMON = "daemon/test_*.py daemon/configuration daemon/process daemon/system"
+MEMBERS = f"{DAEMON} shell/test_members.py shell/test_hosts.py shell/test_behind_routers.py"
+JOBS = (
+    "compute/jobs compute/models compute/test_*.py data kernels daemon/jobs daemon/worker"
+    " shell stored"
+)
 PROGRAMS = (
-    "programs environments cli/diagnosis shell/test_*program*.py shell/test_pytorch_results.py"
-    " shell/test_own_optimizers.py shell/test_steps_and_metrics.py"
+    "compute/programs daemon/programs cli/diagnosis shell/test_*program*.py"
+    " shell/test_pytorch_results.py shell/test_own_optimizers.py shell/test_steps_and_metrics.py"
 )
 SCRIPTS = (
-    "scripts adapters cli/scripts description pytorch runs slurm stored/test_stored_runs.py"
+    "scripts cli/scripts description compute/pytorch runs slurm stored/test_stored_runs.py"
     " stored/test_stored_texts.py"
     " stored/test_stored_hand_over.py whole_runs/test_*training*.py whole_runs/test_device_owner.py"
 )
@@ -38,44 +43,69 @@ RANKS = (
     " whole_runs/test_shared_training.py whole_runs/test_device_owner.py"
 )
 WHOLE_RUNS = (
-    "whole_runs environments runs/test_run_contract.py stored/test_stored_whole_runs.py"
+    "whole_runs daemon/programs runs/test_run_contract.py stored/test_stored_whole_runs.py"
     " shell/test_upgrades.py runs/test_privacy.py"
 )
-SETUP = "upgrading shell/test_up*.py shell/test_ssh_setup.py"
+SETUP = "daemon/upgrading shell/test_up*.py shell/test_ssh_setup.py"
 RESULTS = "stored runs shell/test_resume.py shell/test_*checkpoints.py shell/test_*results.py"
 COMMANDS = (
     "cli shell/test_monitoring.py shell/test_web.py shell/test_web_changes.py"
     " ranks/test_monitoring.py"
     " whole_runs/test_watching.py"
 )
-LAB = "benchmarks emulation harness shell/test_bench*.py shell/test_demo.py shell/test_lab.py"
-CORE = f"{CLUSTER} {MEMBERS} {RANKS} data_plane stored"
+LAB = (
+    "benchmarks daemon/emulation daemon/harness shell/test_bench*.py shell/test_demo.py"
+    " shell/test_lab.py"
+)
+CORE = f"{CLUSTER} {MEMBERS} {RANKS} daemon/data_plane stored"
 
 TESTS_OF = {
     "greedw_p2p": {
-        "config.py description executor ids.py limits.py links log membership node plan record.py"
-        " reduction view.py": [CORE],
+        "config.py description ids.py limits.py links plan record.py reduction": [CORE],
+        "cluster/executor cluster/log cluster/membership cluster/node": [CORE],
         "wire": [CORE, WHOLE_RUNS],
-        "log/hand_over.py wire/pending_messages.py": [CORE, SCRIPTS],
-        "node/scheduling/device_release.py": [CORE, WHOLE_RUNS],
-        "testing": ["links node reduction simulation cli/experiments harness/test_manual.py"],
-        "explain": ["explain", COMMANDS],
-        "ranks": [RANKS, "simulation"],
-        "whole_runs": [WHOLE_RUNS, "simulation"],
-        "passes": [CLUSTER, PROGRAMS, SCRIPTS, "passes worker"],
-        "pending": [SCRIPTS, "pending simulation"],
-        "device_access": [WHOLE_RUNS, SCRIPTS, RANKS, "device_access jobs node simulation"],
+        "cluster/log/hand_over.py wire/pending_messages.py": [CORE, SCRIPTS],
+        "cluster/node/scheduling/device_release.py": [CORE, WHOLE_RUNS],
+        "testing": [
+            "links cluster/node reduction simulation cli/experiments",
+            "daemon/harness/test_manual.py",
+        ],
+        "plan/explain": ["plan/explain", COMMANDS],
+        "cluster/ranks": [RANKS, "simulation"],
+        "cluster/whole_runs": [WHOLE_RUNS, "simulation"],
+        "description/passes": [CLUSTER, PROGRAMS, SCRIPTS, "daemon/worker"],
+        "cluster/pending": [SCRIPTS, "cluster/pending simulation"],
+        "cluster/device_access": [
+            WHOLE_RUNS,
+            SCRIPTS,
+            RANKS,
+            "cluster/device_access daemon/jobs cluster/node simulation",
+        ],
         "data": [JOBS, WHOLE_RUNS, "limits"],
-        "jobs kernels models optim": [JOBS],
-        "analysis loading program_errors.py programs pytorch": [PROGRAMS, SCRIPTS],
-        "adapters notebook_cells.py": [SCRIPTS],
-        "import_hooks.py interception": ["interception", PROGRAMS, SCRIPTS, RANKS],
-        "shipping": [PROGRAMS, SCRIPTS, RANKS, WHOLE_RUNS, "jobs limits worker"],
-        "inference snapshot.py": [RESULTS, PROGRAMS, "limits"],
-        "invitation.py": [MEMBERS, SETUP, "test_invitation.py"],
+        "compute/jobs compute/models compute/optim kernels": [JOBS],
+        "compute/analysis compute/program_errors.py compute/programs compute/pytorch loading": [
+            PROGRAMS,
+            SCRIPTS,
+        ],
+        "scripts compute/notebook_cells.py": [SCRIPTS],
+        "compute/import_hooks.py compute/interception": [
+            "compute/interception",
+            PROGRAMS,
+            SCRIPTS,
+            RANKS,
+        ],
+        "compute/shipping": [
+            PROGRAMS,
+            SCRIPTS,
+            RANKS,
+            WHOLE_RUNS,
+            "daemon/jobs daemon/worker limits",
+        ],
+        "loading/inference compute/snapshot.py": [RESULTS, PROGRAMS, "limits"],
+        "cluster/invitation.py": [MEMBERS, SETUP, "cluster/test_invitation.py"],
     },
     "daemon/greedw_daemon": {
-        "data_plane": [CLUSTER, RANKS, "data_plane"],
+        "data_plane": [CLUSTER, RANKS, "daemon/data_plane"],
         "cluster configuration network security": [MEMBERS, SETUP, CLUSTER],
         "jobs worker": [JOBS, PROGRAMS, SCRIPTS, RANKS, WHOLE_RUNS],
         "datasets programs store": [
@@ -83,13 +113,13 @@ TESTS_OF = {
             SCRIPTS,
             RANKS,
             WHOLE_RUNS,
-            "jobs store shell/test_data_transfer.py",
+            "daemon/jobs daemon/store shell/test_data_transfer.py",
         ],
-        "checkpoints history old_records.py": [RESULTS, "daemon limits shell/test_clean.py"],
-        "cleaning": [RESULTS, WHOLE_RUNS, "daemon store shell/test_clean.py"],
+        "checkpoints history old_records.py": [RESULTS, DAEMON, "limits shell/test_clean.py"],
+        "cleaning": [RESULTS, WHOLE_RUNS, DAEMON, "daemon/store shell/test_clean.py"],
         "runs": [SCRIPTS, RANKS, WHOLE_RUNS],
         "whole_runs": [WHOLE_RUNS],
-        "rank_process ranks": [RANKS],
+        "ranks": [RANKS],
         "events monitoring": [COMMANDS],
         "trial.py upgrading": [SETUP, "test_public_names.py"],
         "emulation": [LAB],
@@ -109,7 +139,7 @@ TESTS_OF = {
         "examples": [PROGRAMS, "scripts/test_example_scripts.py shell/test_ssh_setup.py"],
         "systemd": ["daemon/test_sandbox.py", SETUP],
         "README.md docs/tutorial.md": ["shell/test_ssh_setup.py"],
-        "docs/harness.md": ["harness/test_manual.py"],
+        "docs/harness.md": ["daemon/harness/test_manual.py"],
         ".ci .gitignore CHANGELOG.md CONTRIBUTING.md LICENSE Makefile SECURITY.md docs": [],
         ".github .pre-commit-config.yaml": [],
     },

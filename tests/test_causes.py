@@ -14,18 +14,18 @@ from greedw_cli.jobs.member_notices import MemberNotices, print_submission_warni
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.server import ControlServer
+from greedw_p2p.compute.program_errors import (
+    AdmissionError,
+    ProgramError,
+    UnsuitableDeviceError,
+    wrap_user_errors,
+)
 from greedw_p2p.description.mode import ExecutionMode
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import Cause, DaemonError, DataSetError
-from greedw_p2p.program_errors import (
-    AdmissionError,
-    ProgramError,
-    UnsuitableDeviceError,
-    wrap_user_errors,
-)
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.reduction.parts import MetricSums
 from greedw_p2p.testing.cluster import INITIAL_STATE, JOB_SIZES
@@ -43,13 +43,13 @@ KNOWN_SEARCHES = {
     # Messages of PyTorch, other libraries, users' programs and systemd.
     "daemon/greedw_daemon/system/user_session.py": 1,
     "cli/greedw_cli/models/trained_program.py": 1,
-    "greedw_p2p/adapters/machine/script_device.py": 1,
-    "greedw_p2p/adapters/refusals/rank_advice.py": 1,
-    "greedw_p2p/adapters/refusals/rank_support.py": 1,
-    "greedw_p2p/adapters/values/metric_states.py": 1,
-    "greedw_p2p/program_errors.py": 2,
-    "greedw_p2p/pytorch/devices.py": 1,
-    "greedw_p2p/pytorch/torch_backend.py": 1,
+    "greedw_p2p/scripts/machine/script_device.py": 1,
+    "greedw_p2p/scripts/refusals/rank_advice.py": 1,
+    "greedw_p2p/scripts/refusals/rank_support.py": 1,
+    "greedw_p2p/scripts/values/metric_states.py": 1,
+    "greedw_p2p/compute/program_errors.py": 2,
+    "greedw_p2p/compute/pytorch/devices.py": 1,
+    "greedw_p2p/compute/pytorch/torch_backend.py": 1,
     # A summary of simulated runs omits the command that ends each violation's report.
     "greedw_p2p/testing/campaign.py": 1,
     # Texts of earlier releases, which have no cause.

@@ -20,27 +20,10 @@ ENTRY_MODULES = {"greedw_cli.app"}
 """Modules that are deliberately short because they run before anything else is imported."""
 
 PACKAGES = ("greedw_p2p", "daemon/greedw_daemon", "cli/greedw_cli")
-IMPURE = (
-    "data",
-    "jobs",
-    "kernels",
-    "models",
-    "notebook_cells.py",
-    "optim",
-    "patches.py",
-    "programs",
-    "adapters",
-    "analysis",
-    "inference",
-    "interception",
-    "loading",
-    "program_errors.py",
-    "pytorch",
-    "shipping",
-)
+IMPURE = ("compute", "data", "kernels", "loading", "scripts")
 """The library's numerical packages. The rest of the library is the core."""
 
-INTEGERS_ONLY = ("config.py", "ids.py", "view.py", "log", "plan")
+INTEGERS_ONLY = ("config.py", "ids.py", "cluster/log", "plan")
 """Modules that must not use floats. Their results must be equal on every host, or nodes would build
 different trees."""
 
@@ -128,7 +111,7 @@ LINUX_NAME = re.compile(
 )
 LINUX_PATH = re.compile(r"/(proc|sys)(/|$)")
 SYSTEM_PACKAGE = ROOT / "daemon/greedw_daemon/system"
-LINUX_IN_LIBRARY = {"greedw_p2p/kernels/cache.py", "greedw_p2p/programs/gpu_probe.py"}
+LINUX_IN_LIBRARY = {"greedw_p2p/kernels/cache.py", "greedw_p2p/compute/programs/gpu_probe.py"}
 """The library cannot import the daemon. Each of these files works without its one Linux path."""
 
 
@@ -546,7 +529,7 @@ def test_libraries_are_patched_only_through_the_registry() -> None:
 @pytest.mark.boundary
 @pytest.mark.slow
 def test_adapters_discard_no_unknown_exception() -> None:
-    assert check(python_files("greedw_p2p/adapters"), discards_exceptions) == []
+    assert check(python_files("greedw_p2p/scripts"), discards_exceptions) == []
 
 
 @pytest.mark.boundary
@@ -573,7 +556,8 @@ def test_agreed_values_are_computed_in_integers() -> None:
     files = [
         path
         for path in core_files()
-        if path.relative_to(ROOT / "greedw_p2p").parts[0] in INTEGERS_ONLY
+        if any(path.is_relative_to(ROOT / "greedw_p2p" / one) for one in INTEGERS_ONLY)
+        and path.parent.name != "explain"  # it only reports
     ]
     assert len(files) > len(INTEGERS_ONLY)
     assert check(files, floats) == []

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.adapters.libraries.private_names import (
+from greedw_p2p.scripts.libraries.private_names import (
     LIBRARIES,
     PRIVATE_NAMES,
     TESTED_RELEASES,
@@ -16,8 +16,8 @@ from greedw_p2p.adapters.libraries.private_names import (
 )
 
 ROOT = Path(__file__).parents[1]
-RANKS = ROOT / "daemon/greedw_daemon/rank_process"
-SKIPPED = (ROOT / "greedw_p2p/adapters/libraries/private_names.py", ROOT / "greedw_p2p/testing")
+RANKS = re.compile(r"/scripts/(rank_\w+|member_supervisor|supervisor/file_server)/|/ranks/probes/")
+SKIPPED = (ROOT / "greedw_p2p/scripts/libraries/private_names.py", ROOT / "greedw_p2p/testing")
 """The table itself, and the simulator, which patches greedw's own classes."""
 
 UNRELATED = {
@@ -177,7 +177,7 @@ def test_table_lists_every_private_name_of_the_source_for_its_mode():
     unlisted = [
         f"{path.relative_to(ROOT)}:{line}: {name}"
         for name, path, line in source_names()
-        if name not in (of_ranks if path.is_relative_to(RANKS) else of_scripts)
+        if name not in (of_ranks if RANKS.search(str(path)) else of_scripts)
     ]
     assert unlisted == [], "add these to private_names.py, or to UNRELATED in this file"
 

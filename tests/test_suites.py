@@ -37,19 +37,35 @@ def test_every_package_selects_the_test_directory_of_its_name():
 @pytest.mark.parametrize(
     ("changed", "included", "excluded"),
     [
-        ("greedw_p2p/log/entry.py", "simulation/test_mutants.py", "scripts/test_run.py"),
+        ("greedw_p2p/cluster/log/entry.py", "simulation/test_mutants.py", "scripts/test_run.py"),
         ("cli/greedw_cli/setup/up.py", "shell/test_ssh_setup.py", "simulation/test_mutants.py"),
-        ("greedw_p2p/shipping/bundle.py", "whole_runs/test_commands.py", "shell/test_up.py"),
+        (
+            "greedw_p2p/compute/shipping/bundle.py",
+            "whole_runs/test_commands.py",
+            "shell/test_up.py",
+        ),
         ("cli/greedw_cli/jobs/stop.py", "whole_runs/test_sweeps.py", "simulation/test_mutants.py"),
-        ("greedw_p2p/passes/meter.py", "worker/test_calibration.py", "shell/test_up.py"),
-        ("greedw_p2p/device_access/owner.py", "ranks/test_runs.py", "shell/test_up.py"),
-        ("greedw_p2p/ranks/coordinator.py", "runs/test_run_contract.py", "scripts/test_run.py"),
+        (
+            "greedw_p2p/description/passes/meter.py",
+            "daemon/worker/test_calibration.py",
+            "shell/test_up.py",
+        ),
+        ("greedw_p2p/cluster/device_access/owner.py", "ranks/test_runs.py", "shell/test_up.py"),
+        (
+            "greedw_p2p/cluster/ranks/coordinator.py",
+            "runs/test_run_contract.py",
+            "scripts/test_run.py",
+        ),
         ("docs/tutorial.md", "shell/test_ssh_setup.py", "shell/test_up.py"),
         ("tests/shell/test_up.py", "shell/test_up.py", "shell/test_lab.py"),
         ("tests/shell/conftest.py", "ranks/test_runs.py", "simulation/test_mutants.py"),
         ("tests/support/ranks/shared_disk.py", "ranks/test_files.py", "shell/test_up.py"),
         ("tests/support/conventions/source_rules.py", "test_conventions.py", "shell/test_up.py"),
-        ("tests/jobs/conftest.py", "store/test_inventory.py", "simulation/test_mutants.py"),
+        (
+            "tests/daemon/jobs/conftest.py",
+            "daemon/store/test_inventory.py",
+            "simulation/test_mutants.py",
+        ),
     ],
 )
 def test_changed_path_selects_the_tests_that_concern_it(changed, included, excluded):

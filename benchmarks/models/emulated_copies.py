@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch.utils._pytree import tree_leaves
 
-from greedw_p2p.import_hooks import after_import
-from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.import_hooks import after_import
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
 
 BYTE_S, STATE_S = map(float, os.environ.get("BENCHMARK_COPIES", "0,0").split(","))
 THREAD = threading.local()
@@ -74,7 +74,7 @@ def install():
 
 
 def replace(module_name, name, make):
-    """Replace a function of ``greedw_p2p.pytorch``, also in the modules that have imported it."""
+    """Replace a function of ``greedw_p2p.compute.pytorch``, also where it has been imported."""
 
     def patch(module):
         kind, _, attribute = name.rpartition(".")
@@ -85,7 +85,7 @@ def replace(module_name, name, make):
             if vars(owner).get(attribute) is function:
                 setattr(owner, attribute, replacement)
 
-    after_import(f"greedw_p2p.pytorch.{module_name}", patch)
+    after_import(f"greedw_p2p.compute.pytorch.{module_name}", patch)
 
 
 def claim_device(_device):

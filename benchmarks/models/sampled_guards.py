@@ -24,7 +24,7 @@ PARTS = {
     ),
     "optimizer settings": ("/schedule_guard.py",),
     "sample order": (":OrderGuard.check_batch",),
-    "variables": ("/adapters/guards/", "/adapters/inputs/", ":JobFollower.check"),
+    "variables": ("/scripts/guards/", "/scripts/inputs/", ":JobFollower.check"),
 }  # fmt: skip
 """A sample belongs to the first part that has a function on the stack."""
 

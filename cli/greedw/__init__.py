@@ -83,10 +83,10 @@ def train(
         ValueError: an argument is out of range.
         greedw_p2p.GreedwError: the training is not supported, or its job has failed.
     """
-    from greedw_p2p.adapters.frameworks.plain_loop import take_steps  # noqa: PLC0415
-    from greedw_p2p.adapters.loaders.reading import check_loader  # noqa: PLC0415
-    from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler  # noqa: PLC0415
     from greedw_p2p.description.program_settings import ScriptSettings  # noqa: PLC0415
+    from greedw_p2p.scripts.frameworks.plain_loop import take_steps  # noqa: PLC0415
+    from greedw_p2p.scripts.loaders.reading import check_loader  # noqa: PLC0415
+    from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler  # noqa: PLC0415
 
     if (epochs is None) == (steps is None):
         raise ValueError("give either epochs or steps")

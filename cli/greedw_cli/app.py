@@ -21,7 +21,7 @@ def main() -> None:
         sys.exit(Exit.INTERRUPTED)
     except Exception:
         from greedw_cli.console import report_crash  # noqa: PLC0415
-        from greedw_p2p import patches  # noqa: PLC0415
+        from greedw_p2p.compute import patches  # noqa: PLC0415
 
         # This follows the run, because typer installs its own hook.
         patches.replace(sys, "excepthook", report_crash)

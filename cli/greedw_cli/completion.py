@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
-from greedw_p2p import patches
+from greedw_p2p.compute import patches
 from greedw_p2p.errors import GreedwError
 
 if TYPE_CHECKING:

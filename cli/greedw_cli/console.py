@@ -23,8 +23,8 @@ from rich.segment import Segment
 from rich.text import Span, Text
 
 from greedw_daemon.system.terminal_text import escape_controls, escape_json_controls
+from greedw_p2p.compute.programs.marked_lines import write_marked
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.programs.marked_lines import write_marked
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

@@ -19,8 +19,8 @@ from urllib.parse import SplitResult, urlsplit
 from greedw_daemon.cluster.state_dir import IDENTITY
 from greedw_daemon.cluster.state_files import chown_to_directory_owner
 from greedw_daemon.system.interfaces import addresses_for_peers
+from greedw_p2p.compute.program_errors import shell_word
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.program_errors import shell_word
 
 DEFAULT_PORT: Final = 9747
 

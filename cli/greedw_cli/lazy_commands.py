@@ -16,7 +16,7 @@ from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 from greedw_cli.completion import add_completions
 from greedw_cli.loading import loading
 from greedw_daemon.system.terminal_text import escape_controls
-from greedw_p2p import patches
+from greedw_p2p.compute import patches
 
 _PLACEHOLDERS: Final = {"int": "N", "float": "NUMBER", "str": "TEXT"}
 

@@ -15,8 +15,8 @@ from greedw_cli import formatting
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.history.totals import SmoothedLoss
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.node.status import JobStage, JobStatus, MemberStatus
 from greedw_p2p.description.baseline import MajorityBaseline
-from greedw_p2p.node.status import JobStage, JobStatus, MemberStatus
 
 PARTICIPATING_STATES: Final = frozenset({"alive", "leaving"})
 """States of members that participate in rounds."""

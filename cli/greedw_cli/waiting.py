@@ -13,9 +13,9 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.call import Call
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.system.terminal_text import escape_controls
+from greedw_p2p.cluster.node.status import Activity, JobStage
+from greedw_p2p.compute.programs.marked_lines import LineKind, write_marked
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import Activity, JobStage
-from greedw_p2p.programs.marked_lines import LineKind, write_marked
 
 REPORT_AFTER_S: Final = 3.0
 REPORT_INTERVAL_S: Final = 1.0

@@ -69,12 +69,12 @@ from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.whole_runs.host.suspend_check import suspend_warnings
 from greedw_daemon.worker.hosting.process import inherited_variables
 from greedw_daemon.worker.resources import threads_per_node
+from greedw_p2p.cluster.node.effects import Severity, Stopped
+from greedw_p2p.cluster.node.status import HealthWarning, TopologyStatus
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
-from greedw_p2p.explain.forecast import BottleneckDetector
 from greedw_p2p.ids import short
-from greedw_p2p.node.effects import Severity, Stopped
-from greedw_p2p.node.status import HealthWarning, TopologyStatus
+from greedw_p2p.plan.explain.forecast import BottleneckDetector
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime

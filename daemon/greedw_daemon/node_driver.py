@@ -15,11 +15,11 @@ from typing import Final, Protocol
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.node import effects as fx
+from greedw_p2p.cluster.node import events
+from greedw_p2p.cluster.node.core import Node
 from greedw_p2p.errors import StateDirError
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.node import effects as fx
-from greedw_p2p.node import events
-from greedw_p2p.node.core import Node
 
 EVENTS_PER_TURN: Final = 64
 """Maximum number of events handled before yielding to sockets and timers."""

@@ -5,9 +5,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from greedw_p2p.cluster.node.effects import Reply
+from greedw_p2p.cluster.node.events import Event
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.effects import Reply
-from greedw_p2p.node.events import Event
 from greedw_p2p.wire.messages import RequestFault
 
 _POLL_S: Final = 1.0

@@ -63,11 +63,22 @@ from greedw_daemon.whole_runs.service import WholeRunService
 from greedw_daemon.whole_runs.shared_status import merged_statuses
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.cluster.device_access.owner import DeviceOwner
+from greedw_p2p.cluster.log.audit_report import AuditReport
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.membership.heartbeat import LiveProgress
+from greedw_p2p.cluster.node import effects as fx
+from greedw_p2p.cluster.node import events
+from greedw_p2p.cluster.node.core import Node
+from greedw_p2p.cluster.node.stats.measurements import RoundMeasurement
+from greedw_p2p.cluster.node.status import Activity, MemberStatus
+from greedw_p2p.cluster.ranks.effects import ClusterFacts
+from greedw_p2p.cluster.whole_runs.records import WholeRunMessage
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.config import Address, Member, secondary_prefix
 from greedw_p2p.description.kinds import PROGRAM
-from greedw_p2p.device_access.owner import DeviceOwner
 from greedw_p2p.errors import StateDirError
-from greedw_p2p.explain.snapshot import ClusterSnapshot
 from greedw_p2p.ids import (
     ContentDigest,
     EntryIndex,
@@ -79,18 +90,7 @@ from greedw_p2p.ids import (
     short,
 )
 from greedw_p2p.limits import STRIPES_MAX
-from greedw_p2p.log.audit_report import AuditReport
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.membership.heartbeat import LiveProgress
-from greedw_p2p.node import effects as fx
-from greedw_p2p.node import events
-from greedw_p2p.node.core import Node
-from greedw_p2p.node.stats.measurements import RoundMeasurement
-from greedw_p2p.node.status import Activity, MemberStatus
-from greedw_p2p.ranks.effects import ClusterFacts
-from greedw_p2p.snapshot import Snapshot
-from greedw_p2p.whole_runs.records import WholeRunMessage
+from greedw_p2p.plan.explain.snapshot import ClusterSnapshot
 from greedw_p2p.wire.messages import (
     ContentMessage,
     ControlMessage,

@@ -4,10 +4,10 @@ import os
 from functools import cache, lru_cache
 from pathlib import Path
 
+from greedw_p2p.compute.programs.function_program import FunctionProgram
+from greedw_p2p.compute.programs.program import Program
+from greedw_p2p.compute.shipping.launch import LaunchSettings
 from greedw_p2p.description.program_settings import SCRIPT_FILE
-from greedw_p2p.programs.function_program import FunctionProgram
-from greedw_p2p.programs.program import Program
-from greedw_p2p.shipping.launch import LaunchSettings
 
 
 def open_program(path: Path, launch: LaunchSettings | None = None, seed: int = 0) -> Program:
@@ -18,7 +18,7 @@ def open_program(path: Path, launch: LaunchSettings | None = None, seed: int = 0
 @cache
 def _open_script(path: Path) -> Program:
     """Run a script. A process can do so only once, because the script never ends."""
-    from greedw_p2p.adapters.member.program import ScriptProgram  # noqa: PLC0415 - imports PyTorch
+    from greedw_p2p.scripts.member.program import ScriptProgram  # noqa: PLC0415 - imports PyTorch
 
     return ScriptProgram(path)
 

@@ -1,4 +1,4 @@
-"""Jobs that train a user program. A :class:`greedw_p2p.jobs.job.JobFamily`.
+"""Jobs that train a user program. A :class:`greedw_p2p.compute.jobs.job.JobFamily`.
 
 For these jobs, the spec's ``data_dir`` is the path of the program file on this machine.
 
@@ -10,24 +10,24 @@ release. The modules that run programs are therefore imported only where they ar
 
 from typing import TYPE_CHECKING
 
-from greedw_p2p.description.program_settings import ProgramOptions
-from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.job import (
+from greedw_p2p.compute.jobs.job import (
     DataOptions,
     DataSetInfo,
     JobLayout,
     StateArray,
 )
-from greedw_p2p.programs.flat_layout import PARAMETERS
+from greedw_p2p.compute.programs.flat_layout import PARAMETERS
+from greedw_p2p.description.program_settings import ProgramOptions
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.reduction.layout import ELEMENT_BYTES
 
 if TYPE_CHECKING:
-    from greedw_p2p.programs.rounds.numpy_job import NumpyProgramJob
+    from greedw_p2p.compute.programs.rounds.numpy_job import NumpyProgramJob
 
 
 def layout_of(spec: JobSpec) -> JobLayout:
     """Return the layout of a job's vectors."""
-    from greedw_p2p.programs.rounds import numpy_job
+    from greedw_p2p.compute.programs.rounds import numpy_job
 
     return numpy_job.layout_of(spec)
 
@@ -57,9 +57,9 @@ def open_data(kind: str, data_dir: str, options: DataOptions | None) -> DataSetI
 
 def open_job(spec: JobSpec) -> "NumpyProgramJob":
     """Open a program whose model is a dict of numpy arrays; raises DataSetError."""
+    from greedw_p2p.compute.programs.numpy_backend import NumpyBackend
+    from greedw_p2p.compute.programs.rounds.numpy_job import NumpyProgramJob
     from greedw_p2p.loading.program_loader import ProgramLoader
-    from greedw_p2p.programs.numpy_backend import NumpyBackend
-    from greedw_p2p.programs.rounds.numpy_job import NumpyProgramJob
 
     program, backend = ProgramLoader().open(spec)
     assert isinstance(backend, NumpyBackend), "a PyTorch model needs registry.open_replica"

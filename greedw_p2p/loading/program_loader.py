@@ -7,33 +7,33 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.analysis.inspection import (
+from greedw_p2p.compute.analysis.inspection import (
     check_splitting,
     find_working_recipe,
     inspect_program,
     splits_alike,
 )
-from greedw_p2p.analysis.job_checks import check_data, check_model, program_info
+from greedw_p2p.compute.analysis.job_checks import check_data, check_model, program_info
+from greedw_p2p.compute.jobs.job import DataSetInfo
+from greedw_p2p.compute.program_errors import (
+    ProgramError,
+    explain_device_assertion,
+    format_names,
+)
+from greedw_p2p.compute.programs.admitted_program import AdmittedProgram, leaving_member_out
+from greedw_p2p.compute.programs.host import ProgramHost
+from greedw_p2p.compute.programs.model_backend import ModelBackend
+from greedw_p2p.compute.programs.model_recipe import ModelRecipe, dry_run_samples
+from greedw_p2p.compute.programs.program import Program
+from greedw_p2p.compute.programs.stored_model import save_model_file
+from greedw_p2p.compute.programs.type_guards import is_mapping
 from greedw_p2p.description.program_settings import (
     ProgramFindings,
     ProgramOptions,
     ProgramSettings,
 )
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.loading.main_file import load
-from greedw_p2p.program_errors import (
-    ProgramError,
-    explain_device_assertion,
-    format_names,
-)
-from greedw_p2p.programs.admitted_program import AdmittedProgram, leaving_member_out
-from greedw_p2p.programs.host import ProgramHost
-from greedw_p2p.programs.model_backend import ModelBackend
-from greedw_p2p.programs.model_recipe import ModelRecipe, dry_run_samples
-from greedw_p2p.programs.program import Program
-from greedw_p2p.programs.stored_model import save_model_file
-from greedw_p2p.programs.type_guards import is_mapping
 
 
 class ProgramLoader:
@@ -207,11 +207,11 @@ def _create_backend(
 ) -> ModelBackend:
     # Imported lazily: the framework is a dependency of the program, not of greedw.
     if is_mapping(model):
-        from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
+        from greedw_p2p.compute.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
 
         return NumpyBackend(program, model, dry_run_samples(program, recipe), recipe.seed, host)
     if any(kind.__module__.startswith("torch.nn.") for kind in type(model).__mro__):  # pyright: ignore[reportUnknownArgumentType]
-        from greedw_p2p.pytorch.torch_backend import TorchBackend  # noqa: PLC0415
+        from greedw_p2p.compute.pytorch.torch_backend import TorchBackend  # noqa: PLC0415
 
         samples = dry_run_samples(program, recipe)
         return TorchBackend(

@@ -7,6 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from greedw_p2p.compute.jobs.job import (
+    DataOptions,
+    DataSetInfo,
+    Job,
+    JobFamily,
+    JobLayout,
+    StateArray,
+)
+from greedw_p2p.compute.jobs.replica import Replica
 from greedw_p2p.description.kinds import (
     ALLREDUCE,
     PROGRAM,
@@ -19,13 +28,11 @@ from greedw_p2p.description.spec import JobSizes, JobSpec
 from greedw_p2p.description.tasks import TrainingTask
 from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.job import DataOptions, DataSetInfo, Job, JobFamily, JobLayout, StateArray
-from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.reduction.layout import ELEMENT_BYTES, BucketLayout, ElementKind
 
 if TYPE_CHECKING:
+    from greedw_p2p.compute.models.model import Model
     from greedw_p2p.loading.program_loader import ProgramLoader
-    from greedw_p2p.models.model import Model
 
 
 def with_sizes(spec: JobSpec) -> JobSpec:
@@ -62,7 +69,7 @@ def layout_of(spec: JobSpec) -> JobLayout:
         return JobLayout(gradient, layout.state_bytes)
     if spec.mode.reduction == Reduction.FLOAT32:
         return layout
-    from greedw_p2p.jobs.formats.selection import number_format  # noqa: PLC0415
+    from greedw_p2p.compute.jobs.formats.selection import number_format  # noqa: PLC0415
 
     return number_format(spec, layout).layout
 
@@ -103,20 +110,20 @@ def open_replica(spec: JobSpec, programs: "ProgramLoader | None" = None) -> Repl
         JobError: this version of greedw does not support the job kind or the spec.
         DataSetError: the data cannot be read, or is not the data set that the spec names.
     """
-    from greedw_p2p.jobs.flat_replica import flat_replica  # noqa: PLC0415
+    from greedw_p2p.compute.jobs.flat_replica import flat_replica  # noqa: PLC0415
 
     if spec.kind != PROGRAM:
         return flat_replica(spec, open_job(spec), state_arrays(spec))
+    from greedw_p2p.compute.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
+    from greedw_p2p.compute.programs.rounds.numpy_job import NumpyProgramJob  # noqa: PLC0415
     from greedw_p2p.loading.program_loader import ProgramLoader  # noqa: PLC0415
-    from greedw_p2p.programs.numpy_backend import NumpyBackend  # noqa: PLC0415
-    from greedw_p2p.programs.rounds.numpy_job import NumpyProgramJob  # noqa: PLC0415
 
     inner = _inner_spec(spec)
     program, backend = (programs or ProgramLoader()).open(inner)
     if isinstance(backend, NumpyBackend):
         job = NumpyProgramJob(inner, program, backend)
         return flat_replica(spec, job, state_arrays(spec), job.non_gradient_indices)
-    from greedw_p2p.pytorch.training.opening import torch_replica  # noqa: PLC0415
+    from greedw_p2p.compute.pytorch.training.opening import torch_replica  # noqa: PLC0415
 
     return torch_replica(spec, inner, program, backend)
 
@@ -140,7 +147,7 @@ def _inner_spec(spec: JobSpec) -> JobSpec:
     if spec.kind == TEXT_CNN or spec.mode.reduction is Reduction.EXACT:
         feature = spec.kind if spec.kind == TEXT_CNN else "exact sums"
         raise JobError(f"local steps are not supported with {feature}")
-    from greedw_p2p.jobs.local_sgd.trajectory import inner_spec  # noqa: PLC0415
+    from greedw_p2p.compute.jobs.local_sgd.trajectory import inner_spec  # noqa: PLC0415
 
     return inner_spec(spec)
 
@@ -152,11 +159,11 @@ def open_model(kind: str, text: TextSettings | None = None) -> "Model[Any]":
         JobError: the kind is a text model and ``text`` is not given.
     """
     if kind == TEXT_CNN:
-        from greedw_p2p.jobs.built_in.text_training import sizes_of  # noqa: PLC0415
-        from greedw_p2p.models.text_cnn import TextCnn  # noqa: PLC0415
+        from greedw_p2p.compute.jobs.built_in.text_training import sizes_of  # noqa: PLC0415
+        from greedw_p2p.compute.models.text_cnn import TextCnn  # noqa: PLC0415
 
         return TextCnn(sizes_of(text))
-    from greedw_p2p.jobs.built_in import image_training  # noqa: PLC0415
+    from greedw_p2p.compute.jobs.built_in import image_training  # noqa: PLC0415
 
     return image_training.open_model(kind)
 
@@ -176,17 +183,17 @@ def _family_of(kind: str) -> JobFamily:
     if kind not in job_kinds():
         raise JobError(f"no job is called {kind!r}; there are: {', '.join(job_kinds())}")
     if kind == ALLREDUCE:
-        from greedw_p2p.jobs import allreduce  # noqa: PLC0415
+        from greedw_p2p.compute.jobs import allreduce  # noqa: PLC0415
 
         return allreduce
     if is_pagerank(kind):
-        from greedw_p2p.jobs import pagerank  # noqa: PLC0415
+        from greedw_p2p.compute.jobs import pagerank  # noqa: PLC0415
 
         return pagerank
     if kind == TEXT_CNN:
-        from greedw_p2p.jobs.built_in import text_training  # noqa: PLC0415
+        from greedw_p2p.compute.jobs.built_in import text_training  # noqa: PLC0415
 
         return text_training
-    from greedw_p2p.jobs.built_in import image_training  # noqa: PLC0415
+    from greedw_p2p.compute.jobs.built_in import image_training  # noqa: PLC0415
 
     return image_training

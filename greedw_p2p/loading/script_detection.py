@@ -10,9 +10,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from greedw_p2p.import_hooks import after_import
-from greedw_p2p.program_errors import ProgramError, shell_word
-from greedw_p2p.shipping.bundle import Bundle
+from greedw_p2p.compute.import_hooks import after_import
+from greedw_p2p.compute.program_errors import ProgramError, shell_word
+from greedw_p2p.compute.shipping.bundle import Bundle
 
 _FUNCTIONS: Final = ("model", "data", "loss")
 _TRAINING_CALLS: Final = frozenset({"backward", "gradient", "loss"})

@@ -18,7 +18,7 @@ from greedw_p2p.plan.costs.overlap import overlap_ns
 from greedw_p2p.plan.prediction import min_predicted_ns
 from greedw_p2p.plan.shares.allocation import round_shares
 from greedw_p2p.plan.stripe_selection import predict, select_for_network
-from greedw_p2p.view import ActiveMembers, Speed, Stripe, View, Workload
+from greedw_p2p.plan.view import ActiveMembers, Speed, Stripe, View, Workload
 
 CACHED_CELLS_MAX: Final = 50_000
 """Limit on sets x members^2 in each cache of subsets, which bounds its memory."""

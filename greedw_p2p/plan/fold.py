@@ -21,7 +21,7 @@ from greedw_p2p.plan.shares.allocation import compute_ns, round_shares
 from greedw_p2p.plan.shares.rebalancing import next_share_speeds
 from greedw_p2p.plan.shares.speeds import fold_speeds
 from greedw_p2p.plan.stripe_selection import select_for_network, select_stripes
-from greedw_p2p.view import Speed, View, ViewDelta, Workload
+from greedw_p2p.plan.view import Speed, View, ViewDelta, Workload
 
 PLAN_GAIN_PERCENT: Final = 3
 """Part of a round's compute time that a new plan or leader must save, besides its own cost."""

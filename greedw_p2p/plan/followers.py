@@ -14,7 +14,7 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import Network, network_of
 from greedw_p2p.plan.costs.snapshots import is_large, snapshot_interval_us
-from greedw_p2p.view import View
+from greedw_p2p.plan.view import View
 
 SEGMENT_US_MIN: Final = 2_000_000
 """Minimum duration of a solo segment. A segment is trained again if its trainer fails."""

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
-from greedw_p2p.view import MeasuredSteps, RoundReport
+from greedw_p2p.plan.view import MeasuredSteps, RoundReport
 
 WARM_UP_ROUNDS: Final = 1
 WINDOW_ROUNDS: Final = 8

@@ -57,7 +57,7 @@ from greedw_p2p.plan.shares.allocation import round_shares
 from greedw_p2p.plan.shares.speeds import is_clearly_faster
 from greedw_p2p.plan.solo_times import first_segment_percent, solo_times, with_own_waits
 from greedw_p2p.plan.standby import current_active_set, included_nodes, next_active_set
-from greedw_p2p.view import ActiveMembers, MeasuredSteps, RoundReport, Speed, View, Workload
+from greedw_p2p.plan.view import ActiveMembers, MeasuredSteps, RoundReport, Speed, View, Workload
 
 MARGIN_PERCENT: Final = 10
 """Speedup that a mode needs to replace the current one; it covers prediction error."""

@@ -27,7 +27,7 @@ from greedw_p2p.plan.quorum_cost import worth_excluding
 from greedw_p2p.plan.shares.allocation import round_shares
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.plan.split_steps import best_split_steps
-from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, View, ViewDelta, Workload
 
 INT8_MARGIN_PERCENT: Final = 5
 """Margin for int8 against the same rounds in float32. Both estimates have the same error in the

@@ -3,9 +3,9 @@
 from functools import cached_property
 
 from greedw_p2p.ids import Counter, EntryIndexField, NodeId, NodeIdField
+from greedw_p2p.plan.view import Stripe, Tree
 from greedw_p2p.record import Record, digest
 from greedw_p2p.reduction.parts import UnitRun
-from greedw_p2p.view import Stripe, Tree
 
 
 class Quota(Record, frozen=True, order=True):

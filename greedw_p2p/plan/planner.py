@@ -19,7 +19,7 @@ from greedw_p2p.plan.shares.allocation import spans_for_attempt
 from greedw_p2p.plan.stripe_selection import with_root
 from greedw_p2p.plan.trees.stripes import even_stripes
 from greedw_p2p.plan.trees.tree import build_tree
-from greedw_p2p.view import Stripe, View
+from greedw_p2p.plan.view import Stripe, View
 
 AVOIDED_NS_PER_MIB: Final = 1 << 48
 """Cost of an avoided edge during the tree search; it exceeds every real link cost."""

@@ -21,7 +21,7 @@ from greedw_p2p.plan.compiled_loops import LOOPS, CompiledLoops
 from greedw_p2p.plan.costs.cuts import Matrix, Row
 from greedw_p2p.plan.costs.network import CPU_NS_PER_MIB, Network, Rows
 from greedw_p2p.plan.trees import growth
-from greedw_p2p.view import Stripe
+from greedw_p2p.plan.view import Stripe
 
 OVERHEAD_TENTHS_PERCENT: Final = 20
 """Overhead of any all-reduce in tenths of a percent, measured at 1 to 4 % even when one stream

@@ -12,7 +12,7 @@ from greedw_p2p.plan.mode import is_faster
 from greedw_p2p.plan.set_search import SetSearch
 from greedw_p2p.plan.solo_times import solo_times
 from greedw_p2p.plan.standby import current_active_set, included_nodes
-from greedw_p2p.view import View
+from greedw_p2p.plan.view import View
 
 
 def worth_excluding(view: View, config: Config) -> tuple[NodeId, ...]:

@@ -18,7 +18,7 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.active_set import ActiveSet, Links, lower_bound_ns
 from greedw_p2p.plan.shares.allocation import PAUSED, RoundShares, round_shares
-from greedw_p2p.view import Speed, Workload
+from greedw_p2p.plan.view import Speed, Workload
 
 GAP_PERCENT: Final = 10
 """Members with link costs within this percentage are in the same pools."""

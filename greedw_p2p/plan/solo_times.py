@@ -17,7 +17,7 @@ from greedw_p2p.plan.shares.allocation import (
     timings_of,
 )
 from greedw_p2p.plan.shares.speeds import SUSTAINED_PERCENT_MAX
-from greedw_p2p.view import Speed, Workload
+from greedw_p2p.plan.view import Speed, Workload
 
 
 def solo_times(

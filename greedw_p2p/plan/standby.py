@@ -21,7 +21,7 @@ from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.active_set import ActiveSet, Links, is_quorum
 from greedw_p2p.plan.set_search import SetSearch
-from greedw_p2p.view import Speed, View, Workload
+from greedw_p2p.plan.view import Speed, View, Workload
 
 GAIN_PERCENT: Final = 5
 

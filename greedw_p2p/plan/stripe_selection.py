@@ -27,7 +27,7 @@ from greedw_p2p.plan.trees.candidates import (
     uses_unreachable_pairs,
 )
 from greedw_p2p.plan.trees.rings import SHARDS_MAX, rotate_ring
-from greedw_p2p.view import Stripe, Tree, Workload
+from greedw_p2p.plan.view import Stripe, Tree, Workload
 
 GAIN_PERCENT: Final = 8
 """Hysteresis: minimum predicted gain, in percent, for replacing the current stripes. New stripes

@@ -39,7 +39,7 @@ STEP_VALUES_MAX: Final = 5000
 and most scripts have a few dozen. It fits a metric with four counts for each of 1000 classes."""
 
 StepRow = Annotated[bytes, msgspec.Meta(max_length=4 * STEP_VALUES_MAX)]
-"""The values of a script's step, as little-endian float32 (``adapters/step_values.py``)."""
+"""The values of a script's step, as little-endian float32 (``recipes/step_values.py``)."""
 
 
 class UnitRun(Record, frozen=True):

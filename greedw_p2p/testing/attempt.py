@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.node.effects import BeginAttempt
 from greedw_p2p.ids import Ballot, EntryIndex, LineageId, NodeId, StateDigest
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import BeginAttempt
 from greedw_p2p.reduction.attempt import StripeAttempt, StripeShape
 from greedw_p2p.reduction.parts import MetricSums, SumMetadata, UnitRun
 from greedw_p2p.testing.arithmetic import SIM_VALUES, Sums

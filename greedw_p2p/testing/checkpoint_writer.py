@@ -7,9 +7,9 @@ any two steps.
 
 from collections.abc import Callable, Iterator
 
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.limits import CHECKPOINTS_KEPT
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.node import effects, events
 from greedw_p2p.testing.disk import MANIFEST_FILE, STATE_FILE, Disk, DiskFullError
 
 STEP_US = 400

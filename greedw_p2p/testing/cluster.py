@@ -10,12 +10,16 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.cluster.executor.events import FetchParameters, SegmentEnded
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.node import effects, events
+from greedw_p2p.cluster.node.context import Boot
+from greedw_p2p.cluster.node.status import JobStatus, NodeStatus
 from greedw_p2p.config import Address, Config
 from greedw_p2p.description.mode import ExecutionMode, LocalSgd, OpenChoice, PlanStyle
 from greedw_p2p.description.spec import JobSizes, JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.diagnosis import Diagnosis
-from greedw_p2p.executor.events import FetchParameters, SegmentEnded
 from greedw_p2p.ids import (
     ClusterId,
     ContentDigest,
@@ -27,10 +31,6 @@ from greedw_p2p.ids import (
     StateDigest,
 )
 from greedw_p2p.limits import TICK_US
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.node import effects, events
-from greedw_p2p.node.context import Boot
-from greedw_p2p.node.status import JobStatus, NodeStatus
 from greedw_p2p.testing.arithmetic import SIM_VALUES
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.connections import BULK, Connections

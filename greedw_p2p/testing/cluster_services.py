@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING, Protocol
 
+from greedw_p2p.cluster.executor.events import FetchParameters, SegmentEnded
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.diagnosis import Diagnosis
-from greedw_p2p.executor.events import FetchParameters, SegmentEnded
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
-from greedw_p2p.node import effects, events
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.outbox import SendToSelf
 from greedw_p2p.wire.messages import StealingMessage

@@ -9,8 +9,8 @@ import random
 from collections import deque
 from dataclasses import dataclass
 
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.node import effects, events
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.network import Action, Direction, SimNetwork
 from greedw_p2p.testing.transfers import CHANNEL as CONTENT

@@ -6,12 +6,13 @@ from typing import Protocol
 
 import msgspec
 
+from greedw_p2p.cluster.executor import events as work
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import ContributionError, PeerError
-from greedw_p2p.executor import events as work
 from greedw_p2p.ids import Ballot, EntryIndex, MemberId, NodeId, StateDigest
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node import effects, events
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.reduction import attempt as reduction
 from greedw_p2p.reduction.parts import Contribution, MetricSums, SumMetadata
 from greedw_p2p.testing.arithmetic import BUCKET_VALUES, Sums, digest_of
@@ -20,7 +21,6 @@ from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import FIXED_US
 from greedw_p2p.testing.share import SimShare
 from greedw_p2p.testing.work_stealing import SimStealing, StealingHost
-from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import StealingMessage
 
 EARLY_ITEMS_MAX = 256

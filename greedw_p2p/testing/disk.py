@@ -16,9 +16,9 @@ digest.
 import random
 from dataclasses import dataclass, field
 
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.durable import DurableState
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, StateDigest
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import DurableState
 
 Content = DurableState | Checkpoint | StateDigest
 """Content of a file. A state is represented by its digest."""

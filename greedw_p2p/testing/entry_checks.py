@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import (
     EntryId,
@@ -10,7 +11,6 @@ from greedw_p2p.ids import (
     NodeId,
     short,
 )
-from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.testing.oracle_history import Require, running_job
 
 

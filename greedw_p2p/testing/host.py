@@ -5,11 +5,14 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from greedw_p2p.cluster.executor import events as work
+from greedw_p2p.cluster.executor.reports import Report, ShareTimed
+from greedw_p2p.cluster.node import effects, events
+from greedw_p2p.cluster.node.context import Boot
+from greedw_p2p.cluster.node.core import Node
 from greedw_p2p.config import Address, Member
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import Diagnosis
-from greedw_p2p.executor import events as work
-from greedw_p2p.executor.reports import Report, ShareTimed
 from greedw_p2p.ids import (
     EntryId,
     Incarnation,
@@ -19,10 +22,8 @@ from greedw_p2p.ids import (
     StateDigest,
 )
 from greedw_p2p.limits import TICK_US
-from greedw_p2p.node import effects, events
-from greedw_p2p.node.context import Boot
-from greedw_p2p.node.core import Node
 from greedw_p2p.plan.mode_records import StepTime
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.testing.arithmetic import Sums, in_other_layout
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt
 from greedw_p2p.testing.checkpoint_writer import SimCheckpointWriter
@@ -39,7 +40,6 @@ from greedw_p2p.testing.programs import SimProgram
 from greedw_p2p.testing.queue_files import SimQueueFiles
 from greedw_p2p.testing.states import SimStates
 from greedw_p2p.testing.worker import SimWorker, measured_step_time
-from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import Heartbeat, StealingMessage
 
 RESULTS_KEPT = 8

@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import UNSUITABLE_DEVICE, Cause
 from greedw_p2p.ids import JobId
-from greedw_p2p.node import effects, events
 
 if TYPE_CHECKING:
     from greedw_p2p.testing.worker import SimWorker

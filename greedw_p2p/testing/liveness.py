@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 
+from greedw_p2p.cluster.log.entry import Entry
 from greedw_p2p.config import Config
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
-from greedw_p2p.log.entry import Entry
 from greedw_p2p.testing.arithmetic import with_rounding
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import LineageHistory, running_job

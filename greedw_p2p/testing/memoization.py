@@ -11,18 +11,18 @@ from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, ParamSpec, TypeVar
 
-from greedw_p2p.log import ledger
-from greedw_p2p.log.audit import trail_after
-from greedw_p2p.node.consensus import attempts, leading
-from greedw_p2p.node.consensus.attempt_plan import plan_attempt
-from greedw_p2p.node.reporting import changes, current_plan
+from greedw_p2p.cluster.log import ledger
+from greedw_p2p.cluster.log.audit import trail_after
+from greedw_p2p.cluster.node.consensus import attempts, leading
+from greedw_p2p.cluster.node.consensus.attempt_plan import plan_attempt
+from greedw_p2p.cluster.node.reporting import changes, current_plan
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode import RemainingWork
 from greedw_p2p.plan.shares import stealable_blocks
 from greedw_p2p.plan.shares.reported_speeds import implausible_reports
 from greedw_p2p.plan.shares.stealable_blocks import expected_schedule
+from greedw_p2p.plan.view import Workload
 from greedw_p2p.testing.mutants.mutant import patch_attribute
-from greedw_p2p.view import Workload
 
 CACHE_SIZE: Final = 64
 

@@ -8,9 +8,15 @@ the simulated disks.
 from collections.abc import Callable
 from typing import Any, Final
 
+from greedw_p2p.cluster.executor.events import SegmentEnded
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
+from greedw_p2p.cluster.log.ledger import genesis
+from greedw_p2p.cluster.node import effects, events
+from greedw_p2p.cluster.node.consensus.parameter_repair import reference_member
 from greedw_p2p.config import Config
 from greedw_p2p.errors import Cause
-from greedw_p2p.executor.events import SegmentEnded
 from greedw_p2p.ids import (
     Ballot,
     EntryId,
@@ -22,12 +28,6 @@ from greedw_p2p.ids import (
     StateDigest,
     short,
 )
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.ledger import genesis
-from greedw_p2p.node import effects, events
-from greedw_p2p.node.consensus.parameter_repair import reference_member
 from greedw_p2p.testing.arithmetic import UNREPAIRED, gradient, value_of, with_rounding
 from greedw_p2p.testing.attempt import SimAttempt
 from greedw_p2p.testing.entry_checks import check_entry, check_pause

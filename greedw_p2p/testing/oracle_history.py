@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
 from greedw_p2p.config import Config
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.ids import (
@@ -23,7 +24,6 @@ from greedw_p2p.ids import (
     StateDigest,
     short,
 )
-from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.testing.arithmetic import digest_of, gradient, next_state, with_rounding
 from greedw_p2p.wire.messages import Start
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
+from greedw_p2p.cluster.node import effects
+from greedw_p2p.cluster.node.outbox import Outbox
 from greedw_p2p.ids import LineageId, MemberId
-from greedw_p2p.node import effects
-from greedw_p2p.node.outbox import Outbox
 from greedw_p2p.wire.messages import ControlMessage
 
 

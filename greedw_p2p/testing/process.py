@@ -12,9 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.diagnosis import Diagnosis
-from greedw_p2p.executor.reports import (
+from greedw_p2p.cluster.executor.reports import (
     Applied,
     BucketReady,
     Computed,
@@ -25,7 +23,7 @@ from greedw_p2p.executor.reports import (
     Stage,
     StageReached,
 )
-from greedw_p2p.executor.requests import (
+from greedw_p2p.cluster.executor.requests import (
     Adopt,
     Apply,
     CancelComputation,
@@ -37,9 +35,11 @@ from greedw_p2p.executor.requests import (
     TimeShare,
     TrainSegment,
 )
+from greedw_p2p.cluster.log.entry import EVALUATIONS_MAX
+from greedw_p2p.description.passes.costs import ShareWork
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, JobId, NodeId, StateDigest
-from greedw_p2p.log.entry import EVALUATIONS_MAX
-from greedw_p2p.passes.costs import ShareWork
 from greedw_p2p.reduction.parts import Evaluation, MetricSums, UnitRun
 from greedw_p2p.testing.arithmetic import (
     BUCKETS,

@@ -6,8 +6,8 @@ The ``mixed`` profile is not enough: each profile has exposed protocol bugs that
 from dataclasses import dataclass, field
 from typing import Final
 
+from greedw_p2p.cluster.executor.job_executor import RESTARTS_MAX
 from greedw_p2p.description.mode import PlanStyle
-from greedw_p2p.executor.job_executor import RESTARTS_MAX
 from greedw_p2p.limits import RECOVER_AFTER_US
 from greedw_p2p.testing.faults import CONGESTION, REDELIVERY
 from greedw_p2p.testing.network import NetworkOptions

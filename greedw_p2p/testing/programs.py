@@ -1,9 +1,9 @@
 """Injected failures of a simulated job's program on one host.
 
-A simulated worker handles them as a real one does (``greedw_p2p.programs.rounds.runner``). A round
-in which a sample raises has non-finite gradients, and ``CONSECUTIVE_FAULTS_MAX`` such rounds in a
-row end the process permanently. A process that crashes or hangs is restarted a limited number of
-times.
+A simulated worker handles them as a real one does (``greedw_p2p.compute.programs.rounds.runner``).
+A round in which a sample raises has non-finite gradients, and ``CONSECUTIVE_FAULTS_MAX`` such
+rounds in a row end the process permanently. A process that crashes or hangs is restarted a limited
+number of times.
 """
 
 from collections.abc import Callable

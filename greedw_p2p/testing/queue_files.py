@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.node import effects, events
 from greedw_p2p.testing.disk import Disk
 from greedw_p2p.testing.worker import SimWorker
 

@@ -8,13 +8,13 @@ Every job starts in a final execution mode, which a quorum of workers has loaded
 
 from collections.abc import Sequence
 
+from greedw_p2p.cluster.log.entry import Entry
+from greedw_p2p.cluster.log.job_queue import has_turn
+from greedw_p2p.cluster.node.effects import Reply
 from greedw_p2p.config import config_for_job
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryId, JobId, NodeId, StateDigest, short
-from greedw_p2p.log.entry import Entry
-from greedw_p2p.log.job_queue import has_turn
-from greedw_p2p.node.effects import Reply
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import Require, running_job
 from greedw_p2p.wire.messages import InstallStatus, JobPrepared

@@ -20,13 +20,11 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Final, NamedTuple
 
-from greedw_p2p.ids import NO_CONTENT, JobId, NodeId
-from greedw_p2p.limits import TICK_US
-from greedw_p2p.log.history import DeviceLoad
-from greedw_p2p.ranks import effects as fx
-from greedw_p2p.ranks.node import RankNode
-from greedw_p2p.ranks.participant import Participant
-from greedw_p2p.ranks.records import (
+from greedw_p2p.cluster.log.history import DeviceLoad
+from greedw_p2p.cluster.ranks import effects as fx
+from greedw_p2p.cluster.ranks.node import RankNode
+from greedw_p2p.cluster.ranks.participant import Participant
+from greedw_p2p.cluster.ranks.records import (
     Dismissal,
     LaunchId,
     Orders,
@@ -35,8 +33,10 @@ from greedw_p2p.ranks.records import (
     Repair,
     Report,
 )
-from greedw_p2p.ranks.silence import SILENCE_MAX_S
-from greedw_p2p.ranks.sums import ALIGNMENT_BYTES, LANES, RankUsage, Sum, SumKind
+from greedw_p2p.cluster.ranks.silence import SILENCE_MAX_S
+from greedw_p2p.cluster.ranks.sums import ALIGNMENT_BYTES, LANES, RankUsage, Sum, SumKind
+from greedw_p2p.ids import NO_CONTENT, JobId, NodeId
+from greedw_p2p.limits import TICK_US
 from greedw_p2p.testing.runner import RunOutcome
 
 PROFILE: Final = "ranks"

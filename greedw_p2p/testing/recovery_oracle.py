@@ -15,6 +15,8 @@ would include an incarnation that is proven dead.
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from greedw_p2p.cluster.log.durable import DurableState, Succession
+from greedw_p2p.cluster.log.entry import Entry
 from greedw_p2p.config import Config
 from greedw_p2p.ids import (
     NO_STATE,
@@ -26,8 +28,6 @@ from greedw_p2p.ids import (
     NodeId,
     short,
 )
-from greedw_p2p.log.durable import DurableState, Succession
-from greedw_p2p.log.entry import Entry
 from greedw_p2p.testing.arithmetic import with_rounding
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.oracle_history import (

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import Final
 
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.config import Config
 from greedw_p2p.ids import EntryIndex
-from greedw_p2p.node import effects
 from greedw_p2p.testing.cluster import FaultHooks, SimCluster
 from greedw_p2p.testing.faults import NEVER_US, FaultInjector
 from greedw_p2p.testing.host import SimHost

@@ -2,13 +2,13 @@
 
 from collections.abc import Callable
 
-from greedw_p2p.node.scheduling.stealing import ShareProgress
+from greedw_p2p.cluster.node.scheduling.stealing import ShareProgress
 from greedw_p2p.plan.shares.stealable_blocks import StealableBlocks
 from greedw_p2p.reduction.parts import UnitRun
 
 
 class SimShare:
-    """Implementation of ``greedw_p2p.node.scheduling.stealing.StealableShare`` in virtual time.
+    """The ``StealableShare`` of ``cluster/node/scheduling/stealing.py`` in virtual time.
 
     ``runs`` are the share's current units, relative to the round's first unit.
     """

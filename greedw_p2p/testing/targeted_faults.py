@@ -9,7 +9,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Final
 
-from greedw_p2p.node import effects
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.testing.cluster import FaultHooks, SimCluster
 from greedw_p2p.testing.faults import NEVER_US, FaultInjector
 from greedw_p2p.testing.host import SimHost

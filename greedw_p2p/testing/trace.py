@@ -5,9 +5,9 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.ids import NodeId
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.node import effects
 from greedw_p2p.record import DIGEST_BYTES
 from greedw_p2p.wire.messages import Accept, Commit, ControlMessage, Entries, Gossip, SnapshotOffer
 

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from greedw_p2p.executor.events import FetchParameters
+from greedw_p2p.cluster.executor.events import FetchParameters
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.ids import NodeId
-from greedw_p2p.node import effects
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.job_data import DATA_BYTES
 from greedw_p2p.testing.network import SimNetwork

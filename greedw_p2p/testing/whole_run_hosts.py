@@ -4,11 +4,11 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
+from greedw_p2p.cluster.whole_runs.failing_hosts import FAILURES_MIN, MEMORY_S
+from greedw_p2p.cluster.whole_runs.placement import KnownHosts
+from greedw_p2p.cluster.whole_runs.records import AttemptOutcome, Goal
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase, SentRun
 from greedw_p2p.ids import NodeId
-from greedw_p2p.whole_runs.failing_hosts import FAILURES_MIN, MEMORY_S
-from greedw_p2p.whole_runs.placement import KnownHosts
-from greedw_p2p.whole_runs.records import AttemptOutcome, Goal
-from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
 SOUND_SCRIPT: Final = b"sound"
 """Fails at once only on a defective host, or on an occupied GPU."""

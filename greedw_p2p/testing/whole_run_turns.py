@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 from typing import Final
 
+from greedw_p2p.cluster.whole_runs.host import HostQueue, QueueFacts
+from greedw_p2p.cluster.whole_runs.records import AttemptId, HostedAttempt, HostPhase
 from greedw_p2p.ids import NodeId
-from greedw_p2p.whole_runs.host import HostQueue, QueueFacts
-from greedw_p2p.whole_runs.records import AttemptId, HostedAttempt, HostPhase
 
 _PASSES_PER_RUN: Final = 3
 """The documented number of attached runs for which each detached run waits."""

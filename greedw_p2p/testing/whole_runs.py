@@ -25,15 +25,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.limits import TICK_US
-from greedw_p2p.record import Record, pack
-from greedw_p2p.testing.runner import RunOutcome
-from greedw_p2p.testing.whole_run_hosts import BROKEN_SCRIPT, SOUND_SCRIPT, HostOracle
-from greedw_p2p.testing.whole_run_turns import TurnOracle
-from greedw_p2p.whole_runs import host, origin
-from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs import host, origin
+from greedw_p2p.cluster.whole_runs.placement import KnownHost, KnownHosts
+from greedw_p2p.cluster.whole_runs.records import (
     GIB,
     QUICK_FAILURE_S,
     AttemptId,
@@ -49,7 +43,13 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.limits import TICK_US
+from greedw_p2p.record import Record, pack
+from greedw_p2p.testing.runner import RunOutcome
+from greedw_p2p.testing.whole_run_hosts import BROKEN_SCRIPT, SOUND_SCRIPT, HostOracle
+from greedw_p2p.testing.whole_run_turns import TurnOracle
 
 PROFILE: Final = "whole-runs"
 

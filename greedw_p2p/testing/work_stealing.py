@@ -3,14 +3,14 @@
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from greedw_p2p.executor.events import OfferShare
-from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.node.scheduling.stealing import (
+from greedw_p2p.cluster.executor.events import OfferShare
+from greedw_p2p.cluster.node.scheduling.stealing import (
     AbortStealingAttempt,
     Action,
     SendStealingMessage,
     WorkStealing,
 )
+from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.testing.share import SimShare
 from greedw_p2p.wire.messages import StealGrant, StealingMessage, StealRequest, StragglerNotice

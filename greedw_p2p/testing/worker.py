@@ -9,22 +9,28 @@ from typing import Final, Protocol
 
 import msgspec
 
+from greedw_p2p.cluster.executor import events as work
+from greedw_p2p.cluster.executor.job_executor import JobExecutor, WorkerState
+from greedw_p2p.cluster.executor.reports import (
+    Applied,
+    Report,
+    SegmentTrained,
+    ShareTimed,
+    SnapshotSaved,
+)
+from greedw_p2p.cluster.executor.requests import Adopt, Apply, Request
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
-from greedw_p2p.executor import events as work
-from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.reports import Applied, Report, SegmentTrained, ShareTimed, SnapshotSaved
-from greedw_p2p.executor.requests import Adopt, Apply, Request
 from greedw_p2p.ids import NO_STATE, EntryId, JobId, StateDigest
-from greedw_p2p.node import effects, events
 from greedw_p2p.plan.costs.retention import RESULTS_MIN
 from greedw_p2p.plan.mode_records import StepTime
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.testing.arithmetic import Sums, digest_of, is_corrupted, next_state, value_of
 from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.memory import SimMemory
 from greedw_p2p.testing.process import FIXED_US, ProcessHost, SimProcess
 from greedw_p2p.testing.programs import SimProgram
-from greedw_p2p.view import RoundReport
 
 PUBLISHED_KEPT: Final = 3
 """Number of newest rounds whose published parameters a host serves."""

@@ -8,6 +8,7 @@ the message type, so the log shows what the peer got wrong.
 from collections.abc import Collection
 from typing import Any, Final, TypeVar, cast, get_args
 
+from greedw_p2p.cluster.whole_runs import records as whole_runs
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import LineageId
 from greedw_p2p.limits import (
@@ -18,7 +19,6 @@ from greedw_p2p.limits import (
     KIB,
 )
 from greedw_p2p.record import Record, pack, unpack
-from greedw_p2p.whole_runs import records as whole_runs
 from greedw_p2p.wire import messages, pending_messages
 from greedw_p2p.wire.framing import Frame, FrameLimits, pack_prefix
 from greedw_p2p.wire.messages import (

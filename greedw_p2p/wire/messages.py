@@ -13,6 +13,16 @@ from typing import Annotated
 
 import msgspec
 
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.durable import Ancestors, DurableState, Succession
+from greedw_p2p.cluster.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind, Losses, StepRows
+from greedw_p2p.cluster.log.history import JOB_HISTORY_MAX, RunSummaries
+from greedw_p2p.cluster.log.job_queue import JobQueue, QueuedJob
+from greedw_p2p.cluster.membership.gossip_update import GossipUpdate as GossipUpdate
+from greedw_p2p.cluster.membership.heartbeat import Heartbeat as Heartbeat
+from greedw_p2p.cluster.ranks.records import LaunchId, RankContent
+from greedw_p2p.cluster.ranks.sums import LANES
+from greedw_p2p.cluster.whole_runs.records import WholeRunMessage
 from greedw_p2p.config import Config, Member
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.progress import JobState
@@ -43,20 +53,10 @@ from greedw_p2p.limits import (
 )
 from greedw_p2p.links.cell import COST_CODE_MAX, LinkCell
 from greedw_p2p.links.probe import ELAPSED_US_MAX, ProbeConfidence
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import Ancestors, DurableState, Succession
-from greedw_p2p.log.entry import CONTRIBUTIONS_MAX, Entry, EntryKind, Losses, StepRows
-from greedw_p2p.log.history import JOB_HISTORY_MAX, RunSummaries
-from greedw_p2p.log.job_queue import JobQueue, QueuedJob
-from greedw_p2p.membership.gossip_update import GossipUpdate as GossipUpdate
-from greedw_p2p.membership.heartbeat import Heartbeat as Heartbeat
 from greedw_p2p.plan.mode_records import ChosenMode, StepTime
-from greedw_p2p.ranks.records import LaunchId, RankContent
-from greedw_p2p.ranks.sums import LANES
+from greedw_p2p.plan.view import RoundReport, View
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, FaultText, MetricSums
-from greedw_p2p.view import RoundReport, View
-from greedw_p2p.whole_runs.records import WholeRunMessage
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
 PROTOCOL_VERSION = 19

@@ -13,7 +13,7 @@ from contest.diagnosis import diagnosis_tables
 from contest.rows import ROWS
 from greedw_cli.jobs.time_text import comparison_text
 from greedw_daemon.history.metrics_log import RoundMetrics
-from greedw_p2p.node.status import TimeComparison
+from greedw_p2p.cluster.node.status import TimeComparison
 
 
 def log(*events):

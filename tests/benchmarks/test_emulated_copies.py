@@ -14,12 +14,12 @@ pytest.importorskip("torch")
 SCRIPT = """
 import json, pathlib, sys, time
 import numpy as np, torch, torch.distributed as dist
-from greedw_p2p.pytorch.training import trainer  # a worker imports greedw before the script
+from greedw_p2p.compute.pytorch.training import trainer  # a worker imports greedw before the script
 import emulated_gpu, emulated_copies
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.flat_layout import FlatLayout, TrainedArray
-from greedw_p2p.pytorch import offloading, tensor_io
-from greedw_p2p.pytorch.training import local_sgd, low_rank, reductions
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.programs.flat_layout import FlatLayout, TrainedArray
+from greedw_p2p.compute.pytorch import offloading, tensor_io
+from greedw_p2p.compute.pytorch.training import local_sgd, low_rank, reductions
 from types import SimpleNamespace as Object
 
 found, slept = {}, []

@@ -12,7 +12,7 @@ from contest.measurement import Measurement
 from contest.placement import check_passes, with_recommended_placement
 from contest.rows import GPU_VARIABLE, MODELS, PLACED, ROWS
 from greedw_daemon.runs.status import RankDetails
-from greedw_p2p.shipping.launch import portable_variables
+from greedw_p2p.compute.shipping.launch import portable_variables
 from network.cluster import CommandError
 from wall_clock import parse, selection, stages, tables
 

@@ -9,7 +9,7 @@ import pytest
 from contest.cells import Cell, Point, Results
 from contest.contention import Contention, parse_passes, pass_log, waited_s
 from contest.rows import MODELS, ROWS
-from greedw_p2p.interception.caches import cache_directories
+from greedw_p2p.compute.interception.caches import cache_directories
 from wall_clock import CELLS, parse, selection
 
 

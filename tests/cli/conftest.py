@@ -7,8 +7,8 @@ import pytest
 
 from greedw_cli.app import main
 from greedw_cli.status_details import JobDetails
+from greedw_p2p.cluster.node.status import JobStage
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.status import JobStage
 from tests.support.statuses import changed
 
 

@@ -17,9 +17,9 @@ ROOT: Final = Path(__file__).parents[2]
 PACKAGES: Final = ("cli", "daemon", "greedw_p2p")
 REASON_MODULES: Final = (
     "cli/greedw_cli/scripts/script_process/pending_notices.py",
-    "greedw_p2p/adapters/user_process/alone_reasons.py",
-    "greedw_p2p/adapters/user_process/divergence.py",
-    "greedw_p2p/node/reporting/idle_members.py",
+    "greedw_p2p/scripts/script_process/alone_reasons.py",
+    "greedw_p2p/scripts/script_process/divergence.py",
+    "greedw_p2p/cluster/node/reporting/idle_members.py",
 )
 PYTORCH_MESSAGES: Final = {
     "Expected all tensors to be on the same device",

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from greedw_cli.status_details import JobDetails, with_learning_check
-from greedw_p2p.jobs.model_labels import baseline_from_counts
+from greedw_p2p.compute.jobs.model_labels import baseline_from_counts
 from tests.support.statuses import job_with
 
 DIGITS = (200, 225, 198, 206, 196, 173, 203, 214, 189, 196)

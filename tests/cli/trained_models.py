@@ -5,16 +5,16 @@ from pathlib import Path
 import msgspec
 
 from greedw_daemon.checkpoints.store import CheckpointStore
+from greedw_p2p.compute.jobs.model_labels import ModelLabels, encode_labels
 from greedw_p2p.description.kinds import DEFAULTS, TEXT_CNN
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.text_settings import TextUse
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
 from greedw_p2p.loading.registry import open_data, open_replica
+from tests.compute.programs.rounds import snapshot_of
 from tests.daemon.checkpoint_victim import checkpoint_at
-from tests.programs.rounds import snapshot_of
 from tests.support.specs import make_spec
 
 

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from numpy.typing import NDArray
 
+from greedw_p2p.compute.optim.arithmetic import power
+from greedw_p2p.compute.optim.optimizer import Optimizer, Step, adam_factors
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.kernels.adam import adam, adam_reference
 from greedw_p2p.kernels.arrays import Floats
 from greedw_p2p.kernels.sgd_update import sgd, sgd_momentum, sgd_momentum_reference, sgd_reference
-from greedw_p2p.optim.arithmetic import power
-from greedw_p2p.optim.optimizer import Optimizer, Step, adam_factors
 
 no_deadline = settings(deadline=None, max_examples=50)
 kinds = pytest.mark.parametrize("kind", list(OptimizerKind))

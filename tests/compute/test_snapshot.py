@@ -11,10 +11,8 @@ import safetensors.numpy
 from safetensors import safe_open
 
 from greedw_daemon.system import system_calls
-from greedw_p2p import snapshot
-from greedw_p2p.errors import CheckpointError
-from greedw_p2p.ids import NO_STATE, StateDigest
-from greedw_p2p.snapshot import (
+from greedw_p2p.compute import snapshot
+from greedw_p2p.compute.snapshot import (
     Snapshot,
     SnapshotArray,
     SnapshotContent,
@@ -22,6 +20,8 @@ from greedw_p2p.snapshot import (
     pieces_of,
     write_snapshot,
 )
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.ids import NO_STATE, StateDigest
 
 STATE = StateDigest(bytes(range(16)))
 DTYPES = {"uint8": "U8", "float16": "F16", "float32": "F32", "int64": "I64"}

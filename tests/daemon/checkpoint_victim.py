@@ -18,6 +18,11 @@ import xxhash
 from greedw_daemon.checkpoints.files import DiskStep
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.worker.snapshot_files import store_snapshot
+from greedw_p2p.cluster.log.audit import AuditTrail
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.ledger import genesis
+from greedw_p2p.compute.jobs.job import StateArray
+from greedw_p2p.compute.snapshot import Snapshot, SnapshotArray, SnapshotContent, pieces_of
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.ids import (
@@ -29,12 +34,7 @@ from greedw_p2p.ids import (
     NodeId,
     StateDigest,
 )
-from greedw_p2p.jobs.job import StateArray
-from greedw_p2p.log.audit import AuditTrail
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.ledger import genesis
 from greedw_p2p.plan.fold import genesis_view
-from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent, pieces_of
 from tests.support.specs import make_spec
 
 JOB = JobId("job-1")

@@ -6,11 +6,11 @@ from pathlib import Path
 from greedw_daemon.checkpoints.arrays import read_flat_state
 from greedw_daemon.checkpoints.store import CheckpointStore, flat_state_bytes
 from greedw_daemon.worker.snapshot_files import store_snapshot
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.compute.snapshot import Snapshot, SnapshotArray, SnapshotContent, pieces_of
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.loading.registry import state_arrays
-from greedw_p2p.log.checkpoint import Checkpoint
 from greedw_p2p.reduction.content import state_digest
-from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent, pieces_of
 
 Buffer = bytes | bytearray | memoryview
 

@@ -13,9 +13,9 @@ from greedw_cli.setup.local_start import unfinished_jobs
 from greedw_daemon.control import calls, diagnostic_calls, job_calls
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.cluster.node.status import JobStage
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import JobStage
 from tests.support.statuses import status_with
 
 DECLARED = {
@@ -186,4 +186,4 @@ def test_declarations_load_neither_the_node_nor_a_compiler():
     code = "from greedw_daemon.control import calls, diagnostic_calls, job_calls\n"
     code += "import sys; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-P", "-c", code], text=True, timeout=60)
-    assert {"numba", "torch", "greedw_p2p.node.core"}.isdisjoint(loaded.split())
+    assert {"numba", "torch", "greedw_p2p.cluster.node.core"}.isdisjoint(loaded.split())

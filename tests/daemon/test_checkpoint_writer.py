@@ -11,11 +11,11 @@ import msgspec
 from greedw_daemon.checkpoints.files import DiskStep
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.checkpoints.writer import CheckpointWriter
+from greedw_p2p.cluster.node.events import CheckpointEnded
+from greedw_p2p.compute.jobs.model_labels import ModelLabels, encode_labels
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import JobId
-from greedw_p2p.jobs.model_labels import ModelLabels, encode_labels
-from greedw_p2p.node.events import CheckpointEnded
-from greedw_p2p.snapshot import Snapshot
 
 from .checkpoint_victim import JOB, LAYOUT_HOOKS, checkpoint_at, snapshot_at
 

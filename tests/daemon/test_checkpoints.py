@@ -27,16 +27,16 @@ from greedw_daemon.checkpoints.arrays import (
 from greedw_daemon.checkpoints.files import DiskStep, no_hook
 from greedw_daemon.checkpoints.store import MANIFEST, NO_JOB, NO_LINEAGE, STATE, CheckpointStore
 from greedw_daemon.worker import snapshot_files
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.compute.jobs.job import StateArray
+from greedw_p2p.compute.snapshot import Snapshot, SnapshotArray, SnapshotContent
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
-from greedw_p2p.jobs.job import StateArray
 from greedw_p2p.loading.registry import layout_of, state_arrays
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.snapshot import Snapshot, SnapshotArray, SnapshotContent
 from tests.daemon.snapshots import file_bytes, snapshot_of
 from tests.support.specs import changed_spec
 

@@ -19,9 +19,9 @@ from greedw_daemon.network.content import (
     Pending,
 )
 from greedw_daemon.worker.snapshot_files import store_snapshot
+from greedw_p2p.compute.snapshot import SnapshotArray, SnapshotContent
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import Incarnation, MemberId, NodeId, StateDigest
-from greedw_p2p.snapshot import SnapshotArray, SnapshotContent
 from greedw_p2p.wire.messages import Bytes, ContentMessage, GetBytes
 from tests.daemon.snapshots import file_bytes
 from tests.support.idle_clock import run_on_idle_clock

@@ -15,8 +15,8 @@ from greedw_daemon.control import calls
 from greedw_daemon.events import event_file
 from greedw_daemon.events.feed import RESPONSE_EVENTS_MAX, EventFeed
 from greedw_daemon.rpc.events import handle_events_call, last_event
+from greedw_p2p.cluster.node.effects import Severity
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.effects import Severity
 
 WALL_S = 1_750_000_000.0
 

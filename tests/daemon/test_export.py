@@ -14,10 +14,10 @@ import xxhash
 from greedw_daemon.checkpoints.export import export
 from greedw_daemon.checkpoints.exported import read_export
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
+from greedw_p2p.compute.jobs.model_labels import ModelLabels
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.errors import CheckpointError, DataSetError
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.kernels.pagerank import FIXED_ONE
 from greedw_p2p.loading.registry import layout_of, state_arrays
 from tests.daemon.snapshots import write_state

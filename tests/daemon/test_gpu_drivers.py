@@ -10,7 +10,7 @@ from greedw_daemon.programs.environments.gpu_builds import NvidiaGpus, torch_bui
 from greedw_daemon.ranks.hosting.process import PreparedProgram, gpu_obstacle
 from greedw_daemon.system import gpus, nvidia
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_p2p.shipping.distributions import Inventory
+from greedw_p2p.compute.shipping.distributions import Inventory
 from tests.support.nvidia_driver import forget_gpus
 
 

@@ -8,9 +8,9 @@ import pytest
 from greedw_daemon.cluster import invites
 from greedw_daemon.cluster.invites import InviteStore
 from greedw_daemon.cluster.state_dir import INVITES, StateDir
+from greedw_p2p.cluster.invitation import hash_of_secret
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.invitation import hash_of_secret
 from greedw_p2p.wire.messages import RefusalCode, Refused
 
 NOW = 1_000_000.0

@@ -9,12 +9,12 @@ import pytest
 
 from greedw_daemon.cluster.state_dir import HISTORY, StateDir
 from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_p2p.cluster.log.audit import AuditTrail
+from greedw_p2p.cluster.log.audit_report import NodeShare, RoundSpan
+from greedw_p2p.cluster.log.history import JOB_HISTORY_MAX, JobRecord, Rounds
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId, StateDigest
-from greedw_p2p.log.audit import AuditTrail
-from greedw_p2p.log.audit_report import NodeShare, RoundSpan
-from greedw_p2p.log.history import JOB_HISTORY_MAX, JobRecord, Rounds
 from tests.support.daemon.history_records import NODE, record
 
 

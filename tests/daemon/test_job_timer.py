@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from greedw_daemon.history.job_timer import JobTimer
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.view import Speed
+from greedw_p2p.plan.view import Speed
 from tests.support.node.solo_training import SECOND_US, training
 
 MS = 1_000_000

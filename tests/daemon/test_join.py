@@ -25,10 +25,10 @@ from greedw_daemon.network.handshake import HandshakeStream
 from greedw_daemon.network.listener import Listener
 from greedw_daemon.security.certificates import public_key_of
 from greedw_daemon.security.contexts import TlsContexts
+from greedw_p2p.cluster.invitation import Invitation, format_token
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import ClusterId, Incarnation, LineageId
-from greedw_p2p.invitation import Invitation, format_token
 from greedw_p2p.wire.messages import Credentials, Hello, JoinAccepted, RefusalCode, Refused
 
 from .membership import never_safe

@@ -23,7 +23,7 @@ WITH_FAILED_PEER = [*ONLY_SELF, member_with(state="failed")]
 
 PRINT_WARNINGS = """
 import json, sys, msgspec
-from greedw_p2p.node.status import MemberStatus
+from greedw_p2p.cluster.node.status import MemberStatus
 from greedw_daemon.network.link_state import link_warnings
 host, members = msgspec.json.decode(sys.argv[1], type=tuple[str, list[MemberStatus]])
 print(json.dumps([[c.text, c.advice] for c in link_warnings(host, members)]))

@@ -10,10 +10,10 @@ import pytest
 from greedw_daemon.network import control_connection as connection_module
 from greedw_daemon.network.handshake import RefusedError, connect, greet
 from greedw_daemon.network.mesh import Mesh
+from greedw_p2p.cluster.log.ledger import genesis
 from greedw_p2p.config import Config
 from greedw_p2p.errors import HandshakeError
 from greedw_p2p.ids import Ballot, ClusterId, Incarnation, MemberId
-from greedw_p2p.log.ledger import genesis
 from greedw_p2p.wire.codec import encode, encode_control
 from greedw_p2p.wire.messages import (
     PROTOCOL_VERSION,

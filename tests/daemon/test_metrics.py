@@ -12,8 +12,8 @@ from greedw_daemon.history import metrics_log
 from greedw_daemon.history.curves import JobCurves
 from greedw_daemon.history.metrics_log import DIRECTORY, JOBS_KEPT, MetricsLog
 from greedw_daemon.history.totals import RoundTotals, SmoothedLoss
+from greedw_p2p.cluster.log.entry import EntryKind
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.entry import EntryKind
 from greedw_p2p.plan.followers import SEGMENT_US_MAX
 from greedw_p2p.reduction.parts import MetricSums
 from tests.support.daemon.metrics_log import entry, lines, write

@@ -13,12 +13,12 @@ from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.totals import RoundTotals, SmoothedLoss
 from greedw_daemon.monitoring.endpoint import MetricsEndpoint
 from greedw_daemon.system import log_setup
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.node.effects import Severity
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import Severity
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.reduction.parts import MetricSums
-from greedw_p2p.view import RoundReport
 from tests.support.daemon.scraping import STATUS, scrape, values_of
 
 from .checkpoint_victim import checkpoint_at

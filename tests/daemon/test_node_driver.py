@@ -12,10 +12,10 @@ import pytest
 
 from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, StateDir
 from greedw_daemon.node_driver import EVENTS_PER_TURN, INBOX_EVENTS_MAX, NodeDriver
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.node import effects as fx
+from greedw_p2p.cluster.node import events
 from greedw_p2p.errors import StateDirError
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.node import effects as fx
-from greedw_p2p.node import events
 
 from .conftest import LINEAGE, WAIT_S, message, until
 

@@ -10,9 +10,9 @@ import pytest
 
 from greedw_daemon.checkpoints import manifest
 from greedw_daemon.history.curves import DIRECTORY, JobCurves
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
+from greedw_p2p.cluster.node.reporting.report import job_status
 from greedw_p2p.description.program_settings import ProgramFindings, ProgramSettings
-from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.node.reporting.report import job_status
 from greedw_p2p.reduction.parts import Evaluation, MetricSums
 from tests.support.daemon.metrics_log import entry, lines, write
 from tests.support.daemon.scraping import STATUS, scrape, values_of

@@ -7,10 +7,10 @@ import pytest
 
 from greedw_daemon.control.offline import prepare_join
 from greedw_daemon.network.reachability import check_dialable, is_loopback_only
+from greedw_p2p.cluster.invitation import Invitation, format_token
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import ClusterId, Incarnation, NodeId
-from greedw_p2p.invitation import Invitation, format_token
 from tests.support.statuses import status_with
 
 LOOPBACK, REMOTE = Address("127.0.0.1", 7946), Address("192.0.2.14", 7946)

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from greedw_daemon.pending_requests import REQUEST_S, Requests
+from greedw_p2p.cluster.node.effects import Reply
+from greedw_p2p.cluster.node.events import Event, Leave
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.effects import Reply
-from greedw_p2p.node.events import Event, Leave
 
 
 def test_request_may_exceed_its_time_limit_while_it_makes_progress() -> None:

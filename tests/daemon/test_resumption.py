@@ -18,16 +18,16 @@ from greedw_daemon.jobs.resumption import (
     resume_warnings,
     resumed_spec,
 )
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.compute.jobs.job import Job, StateBytes
 from greedw_p2p.description.kinds import MNIST_2NN
 from greedw_p2p.description.optimizer_settings import OptimizerKind
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId, StateDigest
-from greedw_p2p.jobs.job import Job, StateBytes
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.loading.registry import open_data, open_job
-from greedw_p2p.log.checkpoint import Checkpoint
 from tests.daemon.snapshots import write_state
 from tests.support.specs import changed_spec
 

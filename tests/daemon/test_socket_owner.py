@@ -13,9 +13,9 @@ import pytest
 from greedw_daemon.cluster.join import redeem
 from greedw_daemon.cluster.registrar import NONCE_BYTES
 from greedw_daemon.network.socket_owner import owner_of
+from greedw_p2p.cluster.invitation import Invitation
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, PeerError
-from greedw_p2p.invitation import Invitation
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import JoinChallenge, Welcome
 

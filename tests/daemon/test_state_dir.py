@@ -24,6 +24,9 @@ from greedw_daemon.cluster.state_dir import (
 )
 from greedw_daemon.cluster.state_files import RESERVE, RESERVE_BYTES
 from greedw_daemon.control.offline import prepare_init
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.durable import AcceptedConfig, Ancestor, DurableState
+from greedw_p2p.cluster.log.ledger import genesis
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import StateDirError, StateDirInUseError
 from greedw_p2p.ids import (
@@ -35,9 +38,6 @@ from greedw_p2p.ids import (
     LineageId,
     NodeId,
 )
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import AcceptedConfig, Ancestor, DurableState
-from greedw_p2p.log.ledger import genesis
 from greedw_p2p.plan.fold import genesis_view
 from greedw_p2p.wire.messages import Credentials
 

@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 from msgspec.structs import asdict, astuple
 
 from greedw_daemon.history.time_budget import BudgetCounter, fitted
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.log.history import RunTimes, TimeParts
+from greedw_p2p.cluster.node.status import TimeComparison
 from greedw_p2p.description.progress import JobPhase
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.log.history import RunTimes, TimeParts
-from greedw_p2p.node.status import TimeComparison
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.record import unpack
-from greedw_p2p.view import RoundReport
 
 ROUND, SEGMENT = EntryKind.ROUND, EntryKind.SEGMENT
 

@@ -12,6 +12,7 @@ import greedw_p2p
 from greedw_cli.jobs.option_flags import FLAGS
 from greedw_daemon.jobs.job_options import JobOptions
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.compute.jobs.job import DataSetInfo
 from greedw_p2p.description.mode import LocalSgd, Reduction
 from greedw_p2p.description.mode_change import with_chosen_mode
 from greedw_p2p.description.optimizer_settings import OptimizerKind
@@ -19,7 +20,6 @@ from greedw_p2p.description.program_settings import ProgramFindings
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NO_CONTENT, JobId
-from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.loading.registry import layout_of
 from greedw_p2p.record import Record, pack, unpack
 
@@ -59,7 +59,14 @@ def test_mode_keeps_the_users_values_and_has_the_workers_sizes(
 def test_core_does_not_read_the_task():
     names = {"task", "program", "text", "graph", "rule", "schedule", "seed", "clip_norm"}
     root = Path(greedw_p2p.__file__).parent
-    packages = "executor", "explain", "log", "membership", "node", "plan", "wire"
+    packages = (
+        "cluster/executor",
+        "cluster/log",
+        "cluster/membership",
+        "cluster/node",
+        "plan",
+        "wire",
+    )
     reads = [
         f"{path.name}:{node.lineno}"
         for package in packages

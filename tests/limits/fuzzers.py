@@ -26,12 +26,12 @@ from random import Random
 
 from packaging.requirements import Requirement
 
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.declared_requirements import read_declaration
+from greedw_p2p.compute.shipping.ignore_rules import IgnoredPaths, is_matched, read_git_rules
 from greedw_p2p.data.graphs.edge_list import read_edge_list
 from greedw_p2p.data.graphs.graph import summarize_graph
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.ignore_rules import IgnoredPaths, is_matched, read_git_rules
 
 CPU_S_MAX = 10
 """The time for one seed. A quadratic search in a repeated token exceeds it."""

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping import ignore_patterns
+from greedw_p2p.compute.shipping.command_data import named_paths
+from greedw_p2p.compute.shipping.declared_requirements import read_declaration
+from greedw_p2p.compute.shipping.ignore_patterns import PatternList
+from greedw_p2p.compute.shipping.ignore_rules import IgnoredPaths, read_git_rules
 from greedw_p2p.data import input_files, stored_text
 from greedw_p2p.data.graphs import edge_list
 from greedw_p2p.data.input_files import open_stream, read_regular
 from greedw_p2p.data.nested_text import load_toml
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import NESTING_MAX, NUMBER_DIGITS_MAX
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping import ignore_patterns
-from greedw_p2p.shipping.command_data import named_paths
-from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.ignore_patterns import PatternList
-from greedw_p2p.shipping.ignore_rules import IgnoredPaths, read_git_rules
 from tests.limits.fuzzers import FUZZERS, run_seed
 
 

@@ -18,10 +18,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from greedw_p2p.compute.jobs.built_in.trained import _IMAGE_SHAPES
+from greedw_p2p.compute.models.layout import Layout
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.built_in.trained import _IMAGE_SHAPES
-from greedw_p2p.models.layout import Layout
-from greedw_p2p.snapshot import Snapshot
 from tests.limits.capped import assert_refused, capped_greedw, sparse
 from tests.stored.archives import unpack
 

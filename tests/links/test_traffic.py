@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.cluster.node.peers.link_checks import QUIET_TIMEOUT_US, RETRY_AFTER_US
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.links.flows import SERIES_WINDOWS, WINDOW_US, FlowWindow, Window
-from greedw_p2p.node.peers.link_checks import QUIET_TIMEOUT_US, RETRY_AFTER_US
-from greedw_p2p.view import Workload
+from greedw_p2p.plan.view import Workload
 from tests.support.fluid_network import FluidNetwork, FluidTree
 from tests.support.views import view_of
 

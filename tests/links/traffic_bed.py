@@ -3,6 +3,15 @@
 import random
 from collections.abc import Iterable, Sequence
 
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.membership.heartbeat import Heartbeat
+from greedw_p2p.cluster.membership.peers import Peers
+from greedw_p2p.cluster.membership.roster import Roster
+from greedw_p2p.cluster.node.context import Boot, Context
+from greedw_p2p.cluster.node.effects import Note, Send
+from greedw_p2p.cluster.node.events import DeliveryRateSeen, TrafficSeen
+from greedw_p2p.cluster.node.outbox import Outbox
+from greedw_p2p.cluster.node.peers.link_monitor import LinkMonitor, MeasurementMessage, OtherTraffic
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import NO_ENTRY, NO_STATE, ClusterId, EntryIndex, Incarnation, LineageId, NodeId
 from greedw_p2p.limits import MIB, TICK_US
@@ -10,15 +19,6 @@ from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.flows import FlowMeter, Window
 from greedw_p2p.links.scale import cost_ns_per_mib
 from greedw_p2p.links.table import LinkTable
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.membership.heartbeat import Heartbeat
-from greedw_p2p.membership.peers import Peers
-from greedw_p2p.membership.roster import Roster
-from greedw_p2p.node.context import Boot, Context
-from greedw_p2p.node.effects import Note, Send
-from greedw_p2p.node.events import DeliveryRateSeen, TrafficSeen
-from greedw_p2p.node.outbox import Outbox
-from greedw_p2p.node.peers.link_monitor import LinkMonitor, MeasurementMessage, OtherTraffic
 from greedw_p2p.wire.messages import ControlMessage, ProbeChunk, ProbeTiming
 from tests.support.fluid_network import (
     STEP_US,

@@ -15,7 +15,7 @@ from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import RoundReport, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, ViewDelta, Workload
 
 CASES = {
     "equal nodes, exact search": (5, 0, False),

@@ -6,8 +6,8 @@ from functools import cached_property
 import pytest
 from msgspec.structs import replace
 
+from greedw_p2p.cluster.node.reporting.idle_members import no_share_reason
 from greedw_p2p.config import config_for_job
-from greedw_p2p.node.reporting.idle_members import no_share_reason
 from greedw_p2p.plan.active_set import ActiveSet, Links, is_quorum
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.mode import RemainingWork
@@ -15,8 +15,8 @@ from greedw_p2p.plan.mode_choice import first_reports
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.quorum_cost import worth_excluding
+from greedw_p2p.plan.view import RoundReport, ViewDelta, Workload
 from greedw_p2p.testing.fleet.best_step import MachineTimes, best_step, computing_s
-from greedw_p2p.view import RoundReport, ViewDelta, Workload
 from tests.support.plan.mode_views import NODES, cells, config_of
 
 FAST, SLOW = MachineTimes(0.06, 0, 0.001), MachineTimes(1.5, 0, 0.025)

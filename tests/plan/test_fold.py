@@ -12,7 +12,7 @@ from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import Edge, RoundReport, Speed, View, ViewDelta, Workload
+from greedw_p2p.plan.view import Edge, RoundReport, Speed, View, ViewDelta, Workload
 
 IDLE = Workload()
 

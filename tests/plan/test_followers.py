@@ -6,7 +6,7 @@ import pytest
 from greedw_p2p.config import Config, secondary_name
 from greedw_p2p.plan.costs.network import network_of
 from greedw_p2p.plan.followers import first_followers, segment_us, state_transfer_costs
-from greedw_p2p.view import View
+from greedw_p2p.plan.view import View
 from tests.support.plan.mode_views import NODES, config_of, view_on
 
 FAST, SLOW = 100.0, 2.0

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from greedw_p2p.plan.fold import next_view, preferred_root
 from greedw_p2p.plan.followers import segment_us
 from greedw_p2p.plan.mode import RemainingWork
-from greedw_p2p.view import RoundReport, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, ViewDelta, Workload
 from tests.support.plan.mode_views import NODES, config_of, view_of
 
 WORKLOAD, CONFIG, ORIGIN = Workload(nbytes=200_000, solo_units=30), config_of(3), NODES[1]

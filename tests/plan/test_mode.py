@@ -22,7 +22,7 @@ from greedw_p2p.plan.mode import (
 )
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.solo_times import solo_times
-from greedw_p2p.view import MeasuredSteps, RoundReport, Speed, View, ViewDelta, Workload
+from greedw_p2p.plan.view import MeasuredSteps, RoundReport, Speed, View, ViewDelta, Workload
 from tests.support.plan.mode_views import (
     NODES,
     STANDBY_TRAFFIC,

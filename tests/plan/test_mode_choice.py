@@ -10,8 +10,8 @@ from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode_choice import choose_mode, first_reports
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.planner import make_plan
+from greedw_p2p.plan.view import ViewDelta, Workload
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.view import ViewDelta, Workload
 from tests.support.plan.mode_choice import (
     EXACT,
     HOME,

@@ -8,7 +8,7 @@ import pytest
 from greedw_daemon.worker.calibration import FixedCost
 from greedw_p2p.plan.shares.allocation import allocate
 from greedw_p2p.plan.shares.speeds import fold_speeds
-from greedw_p2p.view import RoundReport
+from greedw_p2p.plan.view import RoundReport
 
 NODES = "a" * 32, "b" * 32
 

@@ -16,8 +16,8 @@ from greedw_p2p.plan.fold import genesis_view, next_view, preferred_root
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.stripe_selection import select_stripes
+from greedw_p2p.plan.view import View, ViewDelta, Workload
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.view import View, ViewDelta, Workload
 from tests.support.views import view_of
 
 from .line_count import lines_run

@@ -13,7 +13,7 @@ from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.prediction import loads_of
 from greedw_p2p.plan.stripe_selection import predict, scored_candidates
 from greedw_p2p.plan.trees.candidates import striped_candidates
-from greedw_p2p.view import Stripe, Workload
+from greedw_p2p.plan.view import Stripe, Workload
 
 from .testbeds import LARGE, MEDIUM, SHAPED, SMALL, bed, bound_s, cells_of, ids
 

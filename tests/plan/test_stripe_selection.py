@@ -23,7 +23,7 @@ from greedw_p2p.plan.stripe_selection import (
     select_stripes,
     with_root,
 )
-from greedw_p2p.view import View, ViewDelta, Workload
+from greedw_p2p.plan.view import View, ViewDelta, Workload
 
 from .testbeds import LARGE, MEDIUM, SHAPED, bed, bed_cells, cells_of, ids
 

@@ -7,7 +7,7 @@ import pytest
 
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.mode import RemainingWork, estimate_modes
-from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, View, ViewDelta, Workload
 from tests.support.plan.mode_views import NODES, config_of, view_of
 
 WORKLOAD, CONFIG, ORIGIN = Workload(nbytes=800_000, solo_units=30), config_of(3), NODES[1]

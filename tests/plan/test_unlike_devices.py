@@ -3,11 +3,11 @@
 import msgspec
 import pytest
 
-from greedw_p2p.explain.snapshot import ClusterSnapshot, plan_status
 from greedw_p2p.plan.costs.broadcast import broadcast_ns
 from greedw_p2p.plan.costs.network import network_of
+from greedw_p2p.plan.explain.snapshot import ClusterSnapshot, plan_status
 from greedw_p2p.plan.fold import next_view, preferred_root
-from greedw_p2p.view import RoundingSignatures, Signature, View, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundingSignatures, Signature, View, ViewDelta, Workload
 from tests.support.plan.mode_views import (
     NODES,
     STANDBY_TRAFFIC,

@@ -19,7 +19,7 @@ from greedw_p2p.plan.costs.rooted_trees import degrees
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.planner import make_plan
 from greedw_p2p.plan.stripe_selection import scored_candidates, select_stripes
-from greedw_p2p.view import Stripe, View, Workload
+from greedw_p2p.plan.view import Stripe, View, Workload
 from tests.plan.testbeds import assert_valid_stripes, cells_of, ids
 
 MEDIUM = 6_650_000

@@ -12,7 +12,7 @@ from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import Parents
-from greedw_p2p.view import Stripe
+from greedw_p2p.plan.view import Stripe
 
 SMALL, MEDIUM, LARGE = 800_000, 6_650_000, 100_000_000
 

@@ -14,7 +14,7 @@ from tests.ranks.comparison import WAIT_S
 
 ON_DEVICE = """
 import strict_device
-from greedw_daemon.rank_process import benchmark
+from greedw_daemon.ranks.probes import benchmark
 benchmark._GPU_SIZE = 64
 print(*benchmark.measure("auto"), strict_device.COPIES.to_host)
 """

@@ -9,7 +9,7 @@ from tests.ranks.comparison import WAIT_S
 
 SLOW_RELEASE = """
 import atexit, sys, threading, time
-from greedw_daemon.rank_process.distributed.channel import SumChannel
+from greedw_cli.scripts.rank_process.distributed.channel import SumChannel
 from greedw_daemon.ranks.protocol import RankSettings
 
 class Collective:

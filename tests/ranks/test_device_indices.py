@@ -15,7 +15,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.device]
 
 
 def map_indices():
-    import_module("greedw_daemon.rank_process.distributed.device_indices").map_device_indices(2, 3)
+    import_module("greedw_cli.scripts.rank_process.distributed.device_indices").map_device_indices(
+        2, 3
+    )
 
 
 def requested_indices(function):

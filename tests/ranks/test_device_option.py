@@ -2,10 +2,10 @@
 
 import pytest
 
-from greedw_daemon.rank_process.distributed.configurations import Configuration
-from greedw_daemon.rank_process.distributed.device_option import other_use
-from greedw_daemon.rank_process.launching.process_count import other_use_of_count
-from greedw_daemon.rank_process.source_tree import SourceTree
+from greedw_cli.scripts.rank_process.distributed.configurations import Configuration
+from greedw_cli.scripts.rank_process.distributed.device_option import other_use
+from greedw_cli.scripts.rank_process.launching.process_count import other_use_of_count
+from greedw_cli.scripts.rank_start.source_tree import SourceTree
 
 
 def use_in(source, counts=(1, 2), module="", yaml="", arguments=(), path="c.yaml"):

@@ -7,7 +7,12 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from greedw_p2p.ranks.exchange_choice import REVIEW_PASSES, Exchange, StepCosts, choose_exchange
+from greedw_p2p.cluster.ranks.exchange_choice import (
+    REVIEW_PASSES,
+    Exchange,
+    StepCosts,
+    choose_exchange,
+)
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S
 from tests.shell.conftest import closing
 from tests.support.forked_process import ForkedPopen

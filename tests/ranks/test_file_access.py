@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.rank_process.files.access import Access
-from greedw_p2p.interception.policy import Use
-from greedw_p2p.shipping.file_layout import FileLayout
+from greedw_cli.scripts.supervisor.file_server.access import Access
+from greedw_p2p.compute.interception.policy import Use
+from greedw_p2p.compute.shipping.file_layout import FileLayout
 from tests.support.ranks.shared_disk import failure_text, packed, write
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.rank_process.files.open_files import update_in_place
+from greedw_cli.scripts.member_supervisor.open_files import update_in_place
 from greedw_daemon.ranks import protocol
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user

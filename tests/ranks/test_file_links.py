@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.rank_process.files.access import Access
-from greedw_p2p.shipping.file_layout import FileLayout
+from greedw_cli.scripts.supervisor.file_server.access import Access
+from greedw_p2p.compute.shipping.file_layout import FileLayout
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user
 from tests.support.ranks.shared_disk import write

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.rank_process.files.origin_locks import OriginLocks
-from greedw_daemon.rank_process.files.outputs import Outputs
+from greedw_cli.scripts.supervisor.file_server.origin_locks import OriginLocks
+from greedw_cli.scripts.supervisor.file_server.outputs import Outputs
 from greedw_daemon.system.file_locks import FileLock, LockMode, held_mode, set_lock
 from tests.support.ranks.shared_disk import HIDING, write
 from tests.support.ranks.shared_disk import run as run

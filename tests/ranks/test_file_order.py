@@ -6,11 +6,11 @@ import zlib
 
 import pytest
 
-from greedw_daemon.rank_process.files import records
-from greedw_daemon.rank_process.files.paths import is_marked
-from greedw_daemon.rank_process.files.server import OriginServer
-from greedw_daemon.rank_process.files.transfers import Origin
-from greedw_p2p.shipping.file_layout import FileLayout
+from greedw_cli.scripts.rank_files import records
+from greedw_cli.scripts.rank_files.paths import is_marked
+from greedw_cli.scripts.rank_files.transfers import Origin
+from greedw_cli.scripts.supervisor.file_server.server import OriginServer
+from greedw_p2p.compute.shipping.file_layout import FileLayout
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user
 from tests.support.ranks.shared_disk import write

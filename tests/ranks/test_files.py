@@ -16,15 +16,15 @@ import msgspec
 import psutil
 import pytest
 
+from greedw_cli.scripts.rank_files import records
+from greedw_cli.scripts.rank_files.transfers import Content, Origin
+from greedw_cli.scripts.supervisor.file_server.server import OriginServer
 from greedw_cli.scripts.supervisor.rank_program import (
     credentials_note,
 )
-from greedw_daemon.rank_process.files import records
-from greedw_daemon.rank_process.files.server import OriginServer
-from greedw_daemon.rank_process.files.transfers import Content, Origin
+from greedw_p2p.compute.shipping.file_layout import FileLayout
 from greedw_p2p.disk_limit import publish_limit
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.file_layout import FileLayout
 from tests.support.ranks.shared_disk import HIDING, failure_text, packed, write
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user
@@ -444,7 +444,7 @@ def test_resolving_the_path_of_an_installed_module_needs_no_request(run):
     source = """
         import msgspec
         from unittest import mock
-        client = sys.modules["greedw_daemon.rank_process.files.disk_client"].DiskClient
+        client = sys.modules["greedw_cli.scripts.rank_process.files.disk_client"].DiskClient
         with mock.patch.object(client, "_ask") as ask:
             found = os.path.realpath(msgspec.__file__)
         assert not ask.called

@@ -6,12 +6,12 @@ import sys
 
 import pytest
 
-from greedw_daemon.rank_process.launching.launch_search import (
+from greedw_cli.scripts.rank_start.launch_search import (
     asks_for_launcher,
     find_launches,
     launches_in,
 )
-from greedw_p2p.shipping.command_imports import CommandImports
+from greedw_p2p.compute.shipping.command_imports import CommandImports
 
 COUNTING = "device_count = int\nif RANK is None:\n count = device_count()\n"
 IMPORTS = "import os, subprocess, torch.multiprocessing as mp\n"

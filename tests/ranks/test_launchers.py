@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.rank_process.distributed.launch_commands import parse_launcher
+from greedw_cli.scripts.rank_start.launch_commands import parse_launcher
 
 CONFIGURATION = """\
 compute_environment: LOCAL_MACHINE

@@ -10,10 +10,10 @@ import pytest
 
 from greedw_cli.jobs.rank_text import recommendation
 from greedw_daemon.runs.status import RankDetails
-from greedw_p2p.log.history import DeviceLoad, RankPace, RankStatus
-from greedw_p2p.ranks.load_meter import STEPS_MIN, LoadMeter
-from greedw_p2p.ranks.pace import pace_of
-from greedw_p2p.ranks.placement import (
+from greedw_p2p.cluster.log.history import DeviceLoad, RankPace, RankStatus
+from greedw_p2p.cluster.ranks.load_meter import STEPS_MIN, LoadMeter
+from greedw_p2p.cluster.ranks.pace import pace_of
+from greedw_p2p.cluster.ranks.placement import (
     DeviceEstimate,
     devices_of,
     fits,
@@ -21,9 +21,9 @@ from greedw_p2p.ranks.placement import (
     place,
     step_us,
 )
-from greedw_p2p.ranks.placer import Placer
-from greedw_p2p.ranks.records import RankOptions
-from greedw_p2p.ranks.sums import RankUsage
+from greedw_p2p.cluster.ranks.placer import Placer
+from greedw_p2p.cluster.ranks.records import RankOptions
+from greedw_p2p.cluster.ranks.sums import RankUsage
 
 GB = 10**9
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from greedw_daemon.rank_process.files.repeated_work import (
+from greedw_cli.scripts.rank_files.repeated_work import (
     find_misplaced_copies,
     find_mixed_directory,
 )

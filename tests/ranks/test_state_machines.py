@@ -5,14 +5,14 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from greedw_p2p.log.history import DeviceLoad, RankStatus, RunState
-from greedw_p2p.ranks import coordinator
-from greedw_p2p.ranks import effects as fx
-from greedw_p2p.ranks.coordinator import Coordinator
-from greedw_p2p.ranks.node import RankNode
-from greedw_p2p.ranks.participant import Participant
-from greedw_p2p.ranks.placer import Placer
-from greedw_p2p.ranks.records import (
+from greedw_p2p.cluster.log.history import DeviceLoad, RankStatus, RunState
+from greedw_p2p.cluster.ranks import coordinator
+from greedw_p2p.cluster.ranks import effects as fx
+from greedw_p2p.cluster.ranks.coordinator import Coordinator
+from greedw_p2p.cluster.ranks.node import RankNode
+from greedw_p2p.cluster.ranks.participant import Participant
+from greedw_p2p.cluster.ranks.placer import Placer
+from greedw_p2p.cluster.ranks.records import (
     LaunchId,
     Orders,
     RankFailure,
@@ -21,8 +21,8 @@ from greedw_p2p.ranks.records import (
     Report,
     SumsDone,
 )
-from greedw_p2p.ranks.silence import Silence
-from greedw_p2p.ranks.sums import SCALED_LABEL, Sum, SumKind
+from greedw_p2p.cluster.ranks.silence import Silence
+from greedw_p2p.cluster.ranks.sums import SCALED_LABEL, Sum, SumKind
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.ranks import run_ranks
 

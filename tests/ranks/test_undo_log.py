@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from greedw_daemon.rank_process.launching import undo, undo_recorder
-from greedw_daemon.rank_process.launching.orders import LaunchFiles, LaunchOrder
-from greedw_daemon.rank_process.launching.undo_log import UndoError
-from greedw_p2p.interception import interceptor
+from greedw_cli.scripts.rank_process.launching import undo_recorder
+from greedw_cli.scripts.rank_start import undo
+from greedw_cli.scripts.rank_start.orders import LaunchFiles, LaunchOrder
+from greedw_cli.scripts.rank_start.undo_log import UndoError
+from greedw_p2p.compute.interception import interceptor
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 import pytest
 
+from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.diagnosis import Diagnosis
-from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.reduction.faults import Fault, group_by_cause
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, MetricSums
 

@@ -41,7 +41,7 @@ def test_snapshot_on_disk_becomes_a_checkpoint_without_further_space(tmp_path, m
 
 def test_restart_files_wait_visibly_until_the_limit_is_lowered(tmp_path):
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
-    from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint  # noqa: PLC0415
+    from greedw_p2p.scripts.restart.checkpoint import RestartCheckpoint  # noqa: PLC0415
 
     machine = Machine(run := tmp_path / "lab")
     free, machine.limits = machine.limits, FULL

@@ -6,7 +6,7 @@ import pytest
 
 from greedw_cli.scripts import script_clock
 from greedw_cli.scripts.script_clock import ForecastCorrection, JobPace
-from greedw_p2p.node.status import ModeStatus
+from greedw_p2p.cluster.node.status import ModeStatus
 
 BOTH = {"desk", "attic"}
 

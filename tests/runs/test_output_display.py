@@ -17,7 +17,7 @@ from greedw_cli.console import print_stderr
 from greedw_cli.scripts.command.background import ScriptOutput
 from greedw_cli.scripts.command.output_display import LogDisplay, TerminalDisplay, show_output
 from greedw_cli.scripts.script_process.process_hook import _CommandProcess
-from greedw_p2p.programs.marked_lines import LineKind, accept_marks, marked
+from greedw_p2p.compute.programs.marked_lines import LineKind, accept_marks, marked
 
 COLUMNS = 80
 NOTE = marked("note")
@@ -37,7 +37,7 @@ sys.exit(Attachment(run, start_script(run)).follow())
 SCRIPT = """
 from tqdm import tqdm
 from greedw_cli.waiting import WaitLine
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.compute.programs.host import print_warning
 wait = WaitLine()
 print("loaded")
 for step in tqdm(range(3), mininterval=0):

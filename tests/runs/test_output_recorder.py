@@ -7,9 +7,9 @@ import pytest
 
 from greedw_daemon.runs import output_recorder
 from greedw_daemon.runs.output_recorder import OutputRecorder, Shortage
+from greedw_p2p.compute.programs.marked_lines import without_marks
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, publish_limit
 from greedw_p2p.limits import OUTPUT_TAIL_BYTES
-from greedw_p2p.programs.marked_lines import without_marks
 
 LINES = b"".join(b"%07d\n" % number for number in range(50_000))
 

@@ -16,8 +16,8 @@ from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.recovery_states import RecoveryStates, delete_recovery_states
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_p2p import disk_limit
+from greedw_p2p.cluster.node.status import NodeState
 from greedw_p2p.errors import CheckpointError, DaemonError
-from greedw_p2p.node.status import NodeState
 from tests.support.jobs.script_results import SPEC, Member
 
 

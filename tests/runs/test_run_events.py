@@ -10,9 +10,9 @@ from greedw_daemon.runs import directory as directories
 from greedw_daemon.runs import run_events as ev
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import Hosting, RunRecord
+from greedw_p2p.cluster.log.history import OwnSteps, RankStatus
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.log.history import OwnSteps, RankStatus
 from greedw_p2p.record import pack, unpack
 
 NEW = RunRecord(b"/project", (b"train.py",), 0, name="run")

@@ -9,8 +9,8 @@ import pytest
 
 from greedw_daemon.runs.directory import RUNS_KEPT, RunDirectory
 from greedw_daemon.runs.record import Hosting, RunRecord
+from greedw_p2p.compute.interception import interceptor
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.interception import interceptor
 
 HOSTING = Hosting("laptop", "train.py", ("desk",), (), ())
 

@@ -13,8 +13,8 @@ from greedw_daemon.runs.run_output import (
     read_details,
     store_alone_reason,
 )
-from greedw_p2p.log.history import RunState
-from greedw_p2p.programs.marked_lines import LineKind, marked
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.compute.programs.marked_lines import LineKind, marked
 
 STATUS = marked("Waiting: for desk", LineKind.STATUS)
 OUTPUTS = {

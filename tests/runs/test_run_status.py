@@ -10,7 +10,7 @@ from greedw_cli.jobs.run_rows import run_rows
 from greedw_cli.jobs.run_text import notable_runs, queue_note, run_lines
 from greedw_cli.status_details import NodeDetails
 from greedw_daemon.runs.status import RunStatus, run_statuses
-from greedw_p2p.log.history import OwnSteps, RunState
+from greedw_p2p.cluster.log.history import OwnSteps, RunState
 from tests.support.daemon.history_records import NODE, RUN
 from tests.support.statuses import job_with, status_with
 

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from greedw_cli.models.checkpoint_choice import outdated_reasons, unfinished_warnings
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.history.job_history import JobHistoryStore, stored_status_entries
+from greedw_p2p.cluster.log.history import JOB_HISTORY_MAX, RunState
 from greedw_p2p.description.progress import JobPhase
-from greedw_p2p.log.history import JOB_HISTORY_MAX, RunState
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.wire.messages import HistoryUpdate
 from tests.support.daemon.history_records import RUN, record

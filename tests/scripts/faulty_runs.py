@@ -18,14 +18,14 @@ import greedw
 from greedw_cli.scripts.script_clock import ScriptClock
 from greedw_cli.scripts.script_process.training_call import RunJobs, TrainingCall
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.adapters import running
-from greedw_p2p.adapters.session import ScriptSession
-from greedw_p2p.adapters.user_process import failures, job_follower, own_loop
-from greedw_p2p.adapters.user_process import script_role as roles
-from greedw_p2p.adapters.user_process.pending_guard import PendingGuard
-from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.scripts import running
+from greedw_p2p.scripts.script_process import failures, job_follower, own_loop
+from greedw_p2p.scripts.script_process import script_role as roles
+from greedw_p2p.scripts.script_process.pending_guard import PendingGuard
+from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
+from greedw_p2p.scripts.session import ScriptSession
 from tests.scripts import forked_jobs
 from tests.scripts.forked_jobs import ForkedJob, ForkedPendingJob, ForkedRun
 

@@ -24,26 +24,26 @@ from pathlib import Path
 import msgspec
 import torch
 
-from greedw_p2p.adapters import running
-from greedw_p2p.adapters.guards.outcome_check import is_checked
-from greedw_p2p.adapters.loaders.order_files import read_order
-from greedw_p2p.adapters.member.admission import admit
-from greedw_p2p.adapters.member.member_guard import MemberGuard
-from greedw_p2p.adapters.recipes.checked_outcome import compute_outcome
-from greedw_p2p.adapters.recipes.optimization import step_schedulers
-from greedw_p2p.adapters.recipes.own_steps import StepBatches, compute_gradient
-from greedw_p2p.adapters.recipes.recipe import named_tensors
-from greedw_p2p.adapters.recipes.recipe_summary import setting_names
-from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
-from greedw_p2p.adapters.recipes.used_settings import fingerprints_of
-from greedw_p2p.adapters.recipes.weight_averages import AverageUpdates
-from greedw_p2p.adapters.restart.start_state import load_optimizer_state, load_tensors
-from greedw_p2p.adapters.session import ScriptSession
-from greedw_p2p.adapters.user_process import job_follower, own_loop
-from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.programs.host import ProgramHost
 from greedw_p2p.errors import GreedwError
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.host import ProgramHost
+from greedw_p2p.scripts import running
+from greedw_p2p.scripts.guards.outcome_check import is_checked
+from greedw_p2p.scripts.loaders.order_files import read_order
+from greedw_p2p.scripts.member.admission import admit
+from greedw_p2p.scripts.member.member_guard import MemberGuard
+from greedw_p2p.scripts.recipes.checked_outcome import compute_outcome
+from greedw_p2p.scripts.recipes.optimization import step_schedulers
+from greedw_p2p.scripts.recipes.own_steps import StepBatches, compute_gradient
+from greedw_p2p.scripts.recipes.recipe import named_tensors
+from greedw_p2p.scripts.recipes.recipe_summary import setting_names
+from greedw_p2p.scripts.recipes.step_values import OUTCOME_FIELDS
+from greedw_p2p.scripts.recipes.used_settings import fingerprints_of
+from greedw_p2p.scripts.recipes.weight_averages import AverageUpdates
+from greedw_p2p.scripts.restart.start_state import load_optimizer_state, load_tensors
+from greedw_p2p.scripts.script_process import job_follower, own_loop
+from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
+from greedw_p2p.scripts.session import ScriptSession
 
 COMPOSED = Path(__file__).with_name("samples") / "composed.py"
 FOLLOWED_STEPS = []

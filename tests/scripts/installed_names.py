@@ -12,8 +12,8 @@ import tokenizers
 import torch
 import transformers
 
-from greedw_p2p.adapters.libraries import library_checks
-from greedw_p2p.adapters.libraries.private_names import PRIVATE_NAMES, OwnerKind, RunKind
+from greedw_p2p.scripts.libraries import library_checks
+from greedw_p2p.scripts.libraries.private_names import PRIVATE_NAMES, OwnerKind, RunKind
 
 ARGUMENTS = {"output_dir": "out", "use_cpu": True, "report_to": "none", "max_steps": 1}
 

@@ -21,9 +21,9 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 import torch
 
-from greedw_p2p.analysis import regrouping, sample_scan
-from greedw_p2p.passes.costs import PassCosts, PlannedShare
-from tests.programs.rounds import Rounds, examine_program
+from greedw_p2p.compute.analysis import regrouping, sample_scan
+from greedw_p2p.description.passes.costs import PassCosts, PlannedShare
+from tests.compute.programs.rounds import Rounds, examine_program
 from tests.scripts.forked_jobs import in_fork
 from tests.support.scripts.submission import submit
 

@@ -361,8 +361,8 @@ def test_script_leaves_a_job_whose_kept_steps_are_too_frequent_for_its_data(run)
     set_up = f"""
         {LARGE}
         from types import SimpleNamespace
-        from greedw_p2p.adapters.inputs.data_records import DataRecord
-        from greedw_p2p.adapters.user_process import job_follower
+        from greedw_p2p.scripts.inputs.data_records import DataRecord
+        from greedw_p2p.scripts.script_process import job_follower
         now, compare = [0.0], DataRecord.has_changed
         job_follower.time = SimpleNamespace(monotonic=lambda: now[0])
         DataRecord.has_changed = lambda self: now.__setitem__(0, now[0] + 5) or compare(self)
@@ -377,7 +377,7 @@ def test_script_leaves_a_job_whose_kept_steps_are_too_frequent_for_its_data(run)
 
 def test_script_stays_alone_if_its_directories_cannot_be_watched(run):
     set_up = PER_SAMPLE + (
-        "    from greedw_p2p.interception.directory_watcher import DirectoryWatcher\n"
+        "    from greedw_p2p.compute.interception.directory_watcher import DirectoryWatcher\n"
         "    DirectoryWatcher.watch = lambda self, _, name: self._unwatched.add(name)"
     )
 

@@ -12,16 +12,16 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 import torch
 
-from greedw_p2p.adapters.frameworks import order_start
-from greedw_p2p.adapters.loaders import epoch_reads
-from greedw_p2p.adapters.loaders.loader_hooks import LoaderHooks
-from greedw_p2p.adapters.restart.start_state import load_start
-from greedw_p2p.adapters.session import ResumePoint, ScriptSession
-from greedw_p2p.adapters.user_process.own_loop import OwnLoop
-from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.programs.host import print_warning
 from greedw_p2p.description.program_settings import OWN_STATE
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.host import print_warning
+from greedw_p2p.scripts.frameworks import order_start
+from greedw_p2p.scripts.loaders import epoch_reads
+from greedw_p2p.scripts.loaders.loader_hooks import LoaderHooks
+from greedw_p2p.scripts.restart.start_state import load_start
+from greedw_p2p.scripts.script_process.own_loop import OwnLoop
+from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
+from greedw_p2p.scripts.session import ResumePoint, ScriptSession
 from tests.scripts import forked_jobs
 from tests.scripts.conftest import SAMPLES
 from tests.scripts.forked_jobs import ForkedRun, run_in_fork

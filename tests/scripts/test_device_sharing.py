@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.programs.weight_file import USERS_FILE
+from greedw_p2p.compute.programs.weight_file import USERS_FILE
 from tests.scripts.conftest import WAIT_S, newest_job, waiting_options
 from tests.scripts.device_cluster import assert_same_log, device_cluster, log_of, with_device
 from tests.support.shared_clusters import per_test

@@ -14,10 +14,10 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytest.importorskip("lightning", reason="pip install -r tests/frameworks.txt")
 
-from greedw_p2p.analysis import regrouping
+from greedw_p2p.compute.analysis import regrouping
 from greedw_p2p.description.program_settings import SCRIPT_FILE, Regrouping
 from greedw_p2p.loading.program_loader import ProgramLoader
-from tests.programs.rounds import Rounds, examine_program
+from tests.compute.programs.rounds import Rounds, examine_program
 from tests.scripts.forked_jobs import in_fork
 from tests.support.scripts.submission import submit
 

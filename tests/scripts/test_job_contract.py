@@ -10,8 +10,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.recipes.step_values import OUTCOME_FIELDS
-from greedw_p2p.adapters.user_process.script_job import PendingJob, ScriptJob, ScriptRun
+from greedw_p2p.scripts.recipes.step_values import OUTCOME_FIELDS
+from greedw_p2p.scripts.script_process.script_job import PendingJob, ScriptJob, ScriptRun
 from tests.scripts import forked_jobs
 from tests.scripts.conftest import WAIT_S, Reference
 from tests.support.hand_over import OWN_STEPS, run_with_hand_over

@@ -10,17 +10,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.programs.batches import SlicingError
 from greedw_p2p.description.program_settings import SCRIPT_FILE, ZERO_LOSS
 from greedw_p2p.loading.program_loader import ProgramLoader
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.batches import SlicingError
-from tests.programs.rounds import Rounds, examine_program
+from tests.compute.programs.rounds import Rounds, examine_program
 from tests.scripts.conftest import WAIT_S
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.pytorch.model import label_means
-from greedw_p2p.pytorch.tensors import torch
+from greedw_p2p.compute.pytorch.model import label_means
+from greedw_p2p.compute.pytorch.tensors import torch
 from tests.scripts.forked_jobs import run_in_fork
 from tests.support.scripts.plain_results import compare_in, train_with_python  # noqa: F401
 from tests.support.scripts.submission import in_new_process, submit

@@ -16,10 +16,10 @@ from tests.scripts.conftest import assert_same_files
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.restart.own_states import SavingTime
-from greedw_p2p.adapters.user_process.script_errors import RunStoppedError
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import CheckpointError, DaemonError
+from greedw_p2p.scripts.restart.own_states import SavingTime
+from greedw_p2p.scripts.script_process.script_errors import RunStoppedError
 from tests.scripts import forked_jobs
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -29,8 +29,8 @@ PACKAGES = {
     "lightning": "lightning.pytorch",
     "trainer": "transformers.trainer",
 }
-FOLLOWER = "greedw_p2p.adapters.user_process.job_follower:JobFollower"
-WEIGHTS = "greedw_p2p.adapters.user_process.outdated_weights"
+FOLLOWER = "greedw_p2p.scripts.script_process.job_follower:JobFollower"
+WEIGHTS = "greedw_p2p.scripts.script_process.outdated_weights"
 JOB = "tests.scripts.forked_jobs:ForkedJob"
 
 

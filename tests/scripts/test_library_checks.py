@@ -9,16 +9,16 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from greedw_p2p import patches
-from greedw_p2p.adapters.libraries import library_checks
-from greedw_p2p.adapters.libraries.library_checks import LibraryCheck
-from greedw_p2p.adapters.libraries.private_names import (
+from greedw_p2p.compute import patches
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.scripts.libraries import library_checks
+from greedw_p2p.scripts.libraries.library_checks import LibraryCheck
+from greedw_p2p.scripts.libraries.private_names import (
     LIBRARIES,
     PRIVATE_NAMES,
     TESTED_RELEASES,
     RunKind,
 )
-from greedw_p2p.program_errors import ProgramError
 from tests.ranks.comparison import needs
 from tests.scripts.conftest import WAIT_S
 

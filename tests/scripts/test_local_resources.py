@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_fork", "project", "for
 STATE_BYTES = 8_200_000
 SHORT_EPOCHS = f"""
 import json, math, time, psutil, torch, greedw
-from greedw_p2p.adapters.restart import own_states
+from greedw_p2p.scripts.restart import own_states
 
 own_states._FREE_S = math.inf  # as on a very fast disk
 model = torch.nn.Linear(1000, 1000)

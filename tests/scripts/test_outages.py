@@ -29,7 +29,7 @@ if GATES and not IS_MEMBER and is_set("impatient"):
     from greedw_cli.scripts import script_clock
     script_clock._CORRECTION_S = 10.0
 if GATES and not IS_MEMBER and is_set("early-offer"):
-    from greedw_p2p.adapters.user_process import own_loop
+    from greedw_p2p.scripts.script_process import own_loop
     own_loop._START_FACTOR = 0.2  # otherwise a minute of own steps precedes the second offer
 
 def loss_of(model, batch, own_loss=loss_of):

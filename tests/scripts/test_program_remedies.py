@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.shipping.bundle import SOURCE_BYTES_MAX
+from greedw_p2p.compute.shipping.bundle import SOURCE_BYTES_MAX
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, newest_job
 from tests.scripts.program_remedy_cases import FREE_MEMORY, PROGRAM, PROGRAM_CASES
 

@@ -289,7 +289,7 @@ def test_second_machine_computes_after_the_remedy_for_slow_links(start_greedw, p
 FORCED_RESTART = """
 import time, fixed_measurements
 from pathlib import Path
-from greedw_p2p.adapters.user_process.job_follower import JobFollower
+from greedw_p2p.scripts.script_process.job_follower import JobFollower
 fixed_measurements.fix_hand_over()
 is_first = not Path("../failed").exists()
 if is_first:

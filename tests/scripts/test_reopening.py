@@ -9,8 +9,8 @@ import pytest
 
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.loading.program_loader import ProgramLoader
-from tests.programs.reopening import modes_of, result_of
-from tests.programs.rounds import examine_program
+from tests.compute.programs.reopening import modes_of, result_of
+from tests.compute.programs.rounds import examine_program
 from tests.scripts.conftest import WAIT_S
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")

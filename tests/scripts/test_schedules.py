@@ -16,18 +16,18 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 import torch
 from torch.optim import lr_scheduler
 
-from greedw_p2p.adapters.guards.schedule_guard import ScheduleGuard
-from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler, step_schedulers
-from greedw_p2p.adapters.recipes.recipe_summary import setting_names
-from greedw_p2p.adapters.recipes.scheduler_state import (
+from greedw_p2p.compute.pytorch.state.state_tree import decode_tree, encode_tree
+from greedw_p2p.reduction.parts import add_rows
+from greedw_p2p.scripts.guards.schedule_guard import ScheduleGuard
+from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler, step_schedulers
+from greedw_p2p.scripts.recipes.recipe_summary import setting_names
+from greedw_p2p.scripts.recipes.scheduler_state import (
     is_standard_schedule,
     load_scheduler_state,
     scheduler_state,
 )
-from greedw_p2p.adapters.recipes.step_values import PartValues, RowLayout
-from greedw_p2p.adapters.recipes.used_settings import differing_setting, fingerprints_of
-from greedw_p2p.pytorch.state.state_tree import decode_tree, encode_tree
-from greedw_p2p.reduction.parts import add_rows
+from greedw_p2p.scripts.recipes.step_values import PartValues, RowLayout
+from greedw_p2p.scripts.recipes.used_settings import differing_setting, fingerprints_of
 from tests.scripts.forked_jobs import printed_in_fork
 from tests.support.scripts.schedules import (
     RANDOM,

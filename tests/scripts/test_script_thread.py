@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.member import script_thread
+from greedw_p2p.scripts.member import script_thread
 from tests.scripts.forked_jobs import in_fork
 
 pytestmark = pytest.mark.slow

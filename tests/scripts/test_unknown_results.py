@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from greedw_p2p.adapters.checks.failed_checks import Unknown, attempt
+from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
 from tests.scripts.conftest import assert_same_output
 from tests.scripts.forked_jobs import printed_in_fork
 from tests.support.scripts.restarts import NEVER, PACKAGES
@@ -252,7 +252,7 @@ def test_data_set_with_many_generators_stays_alone_and_unchanged(compare, framew
 @pytest.mark.slow
 def test_modified_rows_are_restored_beyond_the_limit_of_the_copies(compare):
     source = """
-        from greedw_p2p.adapters.loaders import recorded_rows
+        from greedw_p2p.scripts.loaders import recorded_rows
         recorded_rows._COPIED_BYTES_MAX = 2**17
         data.rows = numpy.ones((96, 4096))
         def shift(self, n):
@@ -351,7 +351,7 @@ UNKNOWN = {
         always = lambda x: 1 + (0 * net.bias.sum() + len(x) - 2).abs().sqrt()
     """,
     "a step on the first samples fails with OutOfMemoryError": """
-        from greedw_p2p.adapters.recipes import recipe
+        from greedw_p2p.scripts.recipes import recipe
         def fail(*_):
             raise torch.OutOfMemoryError("CUDA out of memory")
         recipe.gradient_norm = fail
@@ -372,7 +372,7 @@ UNKNOWN = {
             return 1 + (list.__len__(bank) > 9)
     """,
     "the loss of the compared samples fails": """
-        from greedw_p2p.adapters.recipes import checked_outcome
+        from greedw_p2p.scripts.recipes import checked_outcome
         checked_outcome.host_draws = None
     """,
 }

@@ -181,7 +181,7 @@ def test_unread_state_that_cannot_be_pickled_does_not_prevent_a_further_job(comp
 @pytest.mark.parametrize("step", [1, 2])
 def test_early_change_of_large_data_reaches_the_job(compare, step):
     source = f"""
-        from greedw_p2p.adapters.inputs import data_records
+        from greedw_p2p.scripts.inputs import data_records
         data_records.SMALL_WORK_MAX = data_records._RECORDING_S = 0
         large = numpy.ones(200_000)
         late = lambda: large[7]
@@ -257,7 +257,7 @@ def test_member_fails_the_step_whose_sample_reads_a_variable(pair, greedw, numbe
 
 def test_data_that_takes_too_long_to_hash_keeps_the_script_alone(compare):
     warnings, jobs = compare("""
-        from greedw_p2p.adapters.inputs import data_records as records
+        from greedw_p2p.scripts.inputs import data_records as records
         records.SMALL_WORK_MAX = records._RECORDING_S = 0
         records._HASHING_S = records._SET_UP_FACTOR = 0
         table = torch.ones(1000).share_memory_()

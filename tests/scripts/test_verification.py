@@ -232,7 +232,7 @@ def test_job_takes_the_steps_of_the_scripts_own_optimizer(compare):
 
 UNVERIFIABLE = {
     "a step can reach more than": """
-        sys.modules["greedw_p2p.adapters.inputs.input_search"].OBJECTS_MAX = 1000
+        sys.modules["greedw_p2p.scripts.inputs.input_search"].OBJECTS_MAX = 1000
         model.layers = [nn.Sequential(*(nn.Tanh() for _ in range(40))) for _ in range(30)]
         list(steps())
     """,

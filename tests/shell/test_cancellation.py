@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from tests.programs.tiny import TINY
+from tests.compute.programs.tiny import TINY
 
 WAIT_S = 60.0
 

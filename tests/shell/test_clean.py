@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.programs.tiny import TINY
+from tests.compute.programs.tiny import TINY
 from tests.support.jobs.program_node import packed_of, parts_of
 from tests.support.shell.commands import WAIT_S, Run, command
 from tests.support.training import Training

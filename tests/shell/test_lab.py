@@ -13,7 +13,7 @@ import pytest
 
 from greedw_cli.experiments.lab_host import LabSpec
 from greedw_daemon.harness.lab_profile import PROFILES
-from tests.programs.tiny import TINY
+from tests.compute.programs.tiny import TINY
 from tests.support.faulty_namespaces import namespaces_are_allowed
 
 UP_S: Final = 240.0

@@ -12,9 +12,9 @@ import pytest
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.cluster import LocalCluster, alive_members
 from greedw_daemon.harness.lab import set_conditions
+from greedw_p2p.cluster.invitation import Invitation, format_token
 from greedw_p2p.config import Address
 from greedw_p2p.ids import ClusterId
-from greedw_p2p.invitation import Invitation, format_token
 
 Form = Callable[..., LocalCluster]
 Prepare = Callable[..., LocalCluster]

@@ -8,9 +8,9 @@ import pytest
 from safetensors.numpy import load_file
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
-from tests.programs.optimizers import OPTIMIZERS, assert_same_bits, plain_loop, source_of
-from tests.programs.rounds import examine_program
+from tests.compute.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
+from tests.compute.programs.optimizers import OPTIMIZERS, assert_same_bits, plain_loop, source_of
+from tests.compute.programs.rounds import examine_program
 from tests.support.device_runs import ON_DEVICE
 from tests.support.training import Training
 

@@ -12,7 +12,7 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from tests.programs.tiny import TINY
+from tests.compute.programs.tiny import TINY
 from tests.support.training import Training
 
 WAIT_S: Final = 60.0

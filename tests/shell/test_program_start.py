@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.programs.tiny import TINY
+from tests.compute.programs.tiny import TINY
 
 Run = Callable[..., Any]
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
-from tests.programs.features import plain_loop, source_of
-from tests.programs.rounds import examine_program
-from tests.programs.sources import HEAD
+from tests.compute.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
+from tests.compute.programs.features import plain_loop, source_of
+from tests.compute.programs.rounds import examine_program
+from tests.compute.programs.sources import HEAD
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_pytorch", "fork_scripts")]

@@ -9,7 +9,7 @@ import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
-from tests.programs.tiny import TINY
+from tests.compute.programs.tiny import TINY
 from tests.support.shell.commands import WAIT_S, Run, command
 from tests.support.training import Training
 

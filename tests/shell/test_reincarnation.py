@@ -10,9 +10,9 @@ import pytest
 from greedw_daemon.cluster.state_dir import CONSENSUS_STATE, StateDir
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import DaemonProcess
+from greedw_p2p.cluster.log.durable import AcceptedConfig
 from greedw_p2p.config import Config
 from greedw_p2p.ids import Ballot, EntryIndex
-from greedw_p2p.log.durable import AcceptedConfig
 
 PROGRESS_S: Final = 60.0
 

@@ -18,10 +18,10 @@ import pytest
 from greedw_cli.setup import down as down_command
 from greedw_daemon.harness.namespace_network import NamespaceNetwork
 from greedw_daemon.harness.process import RawClient
+from greedw_p2p.cluster.invitation import Invitation, format_token, parse_token
 from greedw_p2p.config import Address
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ClusterId
-from greedw_p2p.invitation import Invitation, format_token, parse_token
 from tests.slurm.slurm_cluster import wait_for
 
 WAIT_S = 120.0

@@ -23,9 +23,9 @@ from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.ids import JobId
 from greedw_p2p.loading.main_file import load
 from greedw_p2p.loading.registry import open_data
-from tests.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
-from tests.programs.rounds import Rounds
-from tests.programs.tiny import TINY
+from tests.compute.programs.conftest import _own_process  # noqa: F401 - undoes a program's side effects
+from tests.compute.programs.rounds import Rounds
+from tests.compute.programs.tiny import TINY
 from tests.support.training import Training
 
 WAIT_S = 40.0

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from greedw_daemon.harness.cluster import LocalCluster
-from tests.programs.tiny import TINY
+from tests.compute.programs.tiny import TINY
 from tests.support.training import Training
 
 pytestmark = pytest.mark.slow

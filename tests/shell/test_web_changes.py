@@ -13,8 +13,8 @@ from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.runs.status import RunStatus, WholeRunDetails
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.effects import Severity
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.effects import Severity
 from tests.support.cli.dashboard import answers_of, daemon, node
 from tests.support.forked_process import ForkedPopen
 from tests.support.statuses import job_with

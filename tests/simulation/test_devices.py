@@ -2,12 +2,7 @@
 
 import pytest
 
-from greedw_p2p.ids import JobId
-from greedw_p2p.testing.devices.cluster import DeviceCluster
-from greedw_p2p.testing.devices.run import DeviceSimulation, run_devices
-from greedw_p2p.testing.devices.runs import RunType
-from greedw_p2p.testing.profiles import FAST, MILLI, SECOND, SLOW
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
     Ending,
@@ -15,6 +10,11 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
+from greedw_p2p.ids import JobId
+from greedw_p2p.testing.devices.cluster import DeviceCluster
+from greedw_p2p.testing.devices.run import DeviceSimulation, run_devices
+from greedw_p2p.testing.devices.runs import RunType
+from greedw_p2p.testing.profiles import FAST, MILLI, SECOND, SLOW
 
 pytestmark = pytest.mark.slow
 JOB = JobId("job")

@@ -4,11 +4,11 @@ import random
 
 import pytest
 
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.log.ledger import Ledger
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import EntryIndex, Incarnation, LineageId, NodeId, StateDigest
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.log.ledger import Ledger
 from greedw_p2p.testing.checkpoint_writer import directory_name, write_steps
 from greedw_p2p.testing.disk import MANIFEST_FILE, STATE_FILE, Disk, DiskFullError
 

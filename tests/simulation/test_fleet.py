@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from greedw_p2p.node.effects import TimeWorker
+from greedw_p2p.cluster.node.effects import TimeWorker
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.fleet.conditions import draw_fleet
 from greedw_p2p.testing.profiles import SECOND

@@ -2,9 +2,9 @@
 
 import pytest
 
-from greedw_p2p.executor.watchdog import HANG_TIMEOUT_US_MIN
+from greedw_p2p.cluster.executor.watchdog import HANG_TIMEOUT_US_MIN
+from greedw_p2p.cluster.node.state_sync.final_state import RETRY_PERIOD_US
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.state_sync.final_state import RETRY_PERIOD_US
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.programs import ProgramFailureMode
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from greedw_p2p.executor.job_executor import RESTARTS_MAX
+from greedw_p2p.cluster.executor.job_executor import RESTARTS_MAX
 from greedw_p2p.testing.campaign import CampaignSpec
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.programs import ProgramFailureMode

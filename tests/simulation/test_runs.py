@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from greedw_p2p.plan.fold import next_view
+from greedw_p2p.plan.view import View
 from greedw_p2p.testing import memoization
 from greedw_p2p.testing.campaign import CampaignSpec, explain_failure, run_seed
 from greedw_p2p.testing.faults import KINDS, LONG_SAMPLES, NEVER_US, TARGETED, PlannedFault
@@ -18,7 +19,6 @@ from greedw_p2p.testing.run_plan import plan_seed
 from greedw_p2p.testing.runner import Run, run
 from greedw_p2p.testing.scenarios import SCENARIOS, FaultScenario
 from greedw_p2p.testing.targeted_faults import STEPS, TargetedFault
-from greedw_p2p.view import View
 
 ALL = frozenset(KINDS)
 

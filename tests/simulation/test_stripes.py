@@ -7,10 +7,10 @@ import pytest
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan import fold
 from greedw_p2p.plan.costs.network import Network
+from greedw_p2p.plan.view import Stripe, Tree, Workload
 from greedw_p2p.testing.attempt import SimAttempt
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.data_plane import SimDataPlane
-from greedw_p2p.view import Stripe, Tree, Workload
 
 # pyright: reportPrivateUsage=false
 

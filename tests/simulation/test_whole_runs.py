@@ -4,10 +4,10 @@ import itertools
 
 import pytest
 
-from greedw_p2p.node.events import InstallProgress
+from greedw_p2p.cluster.node.events import InstallProgress
+from greedw_p2p.cluster.whole_runs.records import HostPhase
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase
 from greedw_p2p.testing.whole_runs import WholeRunSimulation, run_whole_runs
-from greedw_p2p.whole_runs.records import HostPhase
-from greedw_p2p.whole_runs.sent_run import SentPhase
 from tests.support.node.clusters import SECOND_US, formed
 
 

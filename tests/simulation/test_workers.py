@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from greedw_p2p.executor.job_executor import WorkerState
+from greedw_p2p.cluster.executor.job_executor import WorkerState
 from greedw_p2p.testing.campaign import CampaignSpec, run_seed
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.faults import KINDS, PlannedFault

@@ -22,7 +22,7 @@ from greedw_daemon.whole_runs.host.preparation import RunPreparer
 from greedw_daemon.whole_runs.origin import delivery, staging
 from greedw_daemon.whole_runs.origin.result_download import ResultDownload
 from greedw_daemon.whole_runs.origin.sending import RunSender
-from greedw_p2p.whole_runs import origin
+from greedw_p2p.cluster.whole_runs import origin
 
 RENAMES = 2
 """The checkpoint has arrived, and the earlier model has left, but the new one is still staged."""

@@ -17,7 +17,7 @@ from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
 from greedw_daemon.security.certificates import id_of_key, public_key_of
 from greedw_daemon.security.contexts import TlsContexts
-from greedw_p2p.inference.prediction import predict
+from greedw_p2p.loading.inference.prediction import predict
 from tests.support.forked_process import ForkedPopen
 
 from .archives import unpack

@@ -16,8 +16,8 @@ from greedw_p2p.ids import Incarnation
 from greedw_p2p.plan.fold import next_view
 from greedw_p2p.plan.followers import SEGMENT_US_MIN, segment_us
 from greedw_p2p.plan.mode import RemainingWork
+from greedw_p2p.plan.view import RoundReport, View, ViewDelta
 from greedw_p2p.record import digest
-from greedw_p2p.view import RoundReport, View, ViewDelta
 
 STORED = (
     "eNqbNI918k0FA/zAkKAKI4IqjGfOooI9hoyMDCBwiBqGGYEM+08lw4yJN8yIOG9SyzAj4sPMiJreNKamN42pGZvGxHkT"

@@ -12,8 +12,8 @@ _MODULE_OF = {
     "LIFETIME_US": "greedw_daemon.jobs.announcements",
     "PAIR_INTERVAL_US": "greedw_p2p.links.probe",
     "PROBE_BYTES_FIRST": "greedw_p2p.links.probe",
-    "RECOVER_AFTER_US": "greedw_p2p.node.recovery.recovery",
-    "WAIT_ROUND_TRIPS_MIN": "greedw_p2p.node.recovery.recovery",
+    "RECOVER_AFTER_US": "greedw_p2p.cluster.node.recovery.recovery",
+    "WAIT_ROUND_TRIPS_MIN": "greedw_p2p.cluster.node.recovery.recovery",
 }
 """The module that reads each constant."""
 

@@ -35,7 +35,7 @@ HELPERS_VARIABLE: Final = "PYTEST_FORK_HELPERS"
 """Permits forking a daemon's helper processes, and with ``SCRIPTS_VARIABLE`` also rank 0."""
 
 _HELPER_MODULES: Final = frozenset(
-    {"greedw_daemon.rank_process.files.member", "greedw_daemon.whole_runs.supervisor"}
+    {"greedw_cli.scripts.member_supervisor.main", "greedw_daemon.whole_runs.supervisor"}
 )
 
 _RANK_VARIABLES: Final = re.compile(

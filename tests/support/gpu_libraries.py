@@ -12,7 +12,7 @@ from functools import partial
 
 import torch
 
-from greedw_p2p.import_hooks import after_import
+from greedw_p2p.compute.import_hooks import after_import
 
 strict_device = importlib.import_module("tests.support.strict_device")
 

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from greedw_p2p.compute.jobs.job import Gradient, JobLayout, StateBytes
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.job import Gradient, JobLayout, StateBytes
 from greedw_p2p.loading.registry import open_replica
 from greedw_p2p.reduction.parts import MetricSums
 

@@ -7,9 +7,9 @@ from itertools import permutations
 import msgspec
 
 from greedw_p2p.plan.stripe_selection import select_stripes
+from greedw_p2p.plan.view import View
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.run_plan import RunPlan
-from greedw_p2p.view import View
 from tests.support.views import node_id
 
 

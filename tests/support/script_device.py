@@ -20,7 +20,7 @@ from types import SimpleNamespace
 import torch
 from torch.utils._pytree import tree_map_only
 
-from greedw_p2p.import_hooks import after_import
+from greedw_p2p.compute.import_hooks import after_import
 
 strict_device = importlib.import_module("tests.support.strict_device")
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.status import DaemonStatus
-from greedw_p2p.node.status import JobStage, JobStatus, MemberStatus
+from greedw_p2p.cluster.node.status import JobStage, JobStatus, MemberStatus
 
 _JOB = {
     **dict.fromkeys(("round", "rounds", "epochs", "batch", "samples", "held_out"), 0),

@@ -8,7 +8,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell, Source
 from greedw_p2p.links.scale import code_of_cost, code_of_latency
 from greedw_p2p.plan.stripe_selection import select_stripes
-from greedw_p2p.view import View, Workload
+from greedw_p2p.plan.view import View, Workload
 
 NBYTES: Final = 6_650_000
 """Size of a medium gradient, in bytes."""

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 from greedw_daemon.configuration.sources import ROLE_VARIABLE
 from greedw_daemon.control.whole_run_calls import ChooseHosts
 from greedw_daemon.system.gpus import GPUS_VARIABLE
-from greedw_p2p.whole_runs.failing_hosts import MEMORY_S
-from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.failing_hosts import MEMORY_S
+from greedw_p2p.cluster.whole_runs.origin import OriginFacts, advance_runs
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import (
     GIB,
     AttemptId,
     AttemptOutcome,
@@ -27,7 +27,7 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
-from greedw_p2p.whole_runs.sent_run import HostChoice, HostTrial, SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, HostTrial, SentPhase, SentRun
 from tests.support.nvidia_driver import NvidiaDriver, slot_in
 
 SMALL = HostDevice(has_gpu=True, memory_bytes=12 * GIB)

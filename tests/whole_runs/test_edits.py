@@ -9,9 +9,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from greedw_daemon.whole_runs.service import WholeRunService
-from greedw_p2p.record import pack, unpack
-from greedw_p2p.whole_runs.edits import as_edit, completed
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.edits import as_edit, completed
+from greedw_p2p.cluster.whole_runs.records import (
     ATTEMPTS_MAX,
     AttemptId,
     HostDevice,
@@ -23,6 +22,7 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
+from greedw_p2p.record import pack, unpack
 
 SUBMISSION = Submission(StoredBytes(), StoredBytes(), "train.py --seed 1", "laptop", 1)
 NUMBERS = st.lists(st.integers(0, 12), max_size=12)

@@ -7,9 +7,9 @@ import pytest
 
 from greedw_daemon.control.whole_run_calls import ChooseHosts
 from greedw_daemon.rpc import whole_run_calls
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import HostDevice, HostReport
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import HostDevice, HostReport
 
 
 class Laptop:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from greedw_cli.scripts.command.whole.project_selection import ProjectSelection
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.credentials import CredentialCheck
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.credentials import CredentialCheck
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ import pytest
 
 from greedw_cli.scripts.command.whole import earlier_runs, sweeps
 from greedw_daemon.store.packs import locate
-from greedw_p2p.shipping.manifest import hash_file
+from greedw_p2p.compute.shipping.manifest import hash_file
 from tests.whole_runs.conftest import tree
 
 pytestmark = pytest.mark.slow

@@ -21,12 +21,12 @@ from greedw_daemon.whole_runs.host.write_log import read_write_log
 from greedw_daemon.whole_runs.origin.result_download import ResultDownload
 from greedw_daemon.whole_runs.origin.unfetched import read_fetched
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState, WholeCommand
+from greedw_p2p.cluster.whole_runs.records import AttemptId, RunOrder, StoredBytes, Submission
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentRun
+from greedw_p2p.compute.shipping.bundle import digest_of
+from greedw_p2p.compute.shipping.manifest import hash_file
 from greedw_p2p.limits import MIB, PATH_DEPTH_MAX
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.bundle import digest_of
-from greedw_p2p.shipping.manifest import hash_file
-from greedw_p2p.whole_runs.records import AttemptId, RunOrder, StoredBytes, Submission
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentRun
 from tests.support.deliveries import write
 
 HOME = b"/project"

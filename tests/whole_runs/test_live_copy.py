@@ -30,13 +30,13 @@ from greedw_daemon.whole_runs.path_lists import (
     PathState,
     WholeCommand,
 )
+from greedw_p2p.cluster.whole_runs.records import AttemptId, RunOrder, StoredBytes, Submission
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.compute.programs.marked_lines import LineKind, marked
+from greedw_p2p.compute.shipping import bundle
+from greedw_p2p.compute.shipping.manifest import DataStream
 from greedw_p2p.errors import MalformedMessageError, PeerError
-from greedw_p2p.programs.marked_lines import LineKind, marked
 from greedw_p2p.record import pack
-from greedw_p2p.shipping import bundle
-from greedw_p2p.shipping.manifest import DataStream
-from greedw_p2p.whole_runs.records import AttemptId, RunOrder, StoredBytes, Submission
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 FOREVER_NS = 10**15
 PROJECT = b"/home/ada/paper"

@@ -14,8 +14,8 @@ from greedw_daemon.cleaning.whole_run_files import WholeRunFiles
 from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.whole_runs.directories import read_host_queue, read_sent_run
 from greedw_daemon.whole_runs.origin.staging import locked_project
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase
 from greedw_p2p.limits import OUTPUT_ROOM_PARTS
-from greedw_p2p.whole_runs.sent_run import SentPhase
 from tests.runs.conftest import small_disk
 from tests.whole_runs.conftest import DISK_BYTES
 from tests.whole_runs.misbehavior import ENDLESS, FILLING, FLOOD, LEFT, ODD

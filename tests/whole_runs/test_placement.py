@@ -2,9 +2,9 @@
 
 import pytest
 
-from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.origin import OriginFacts, advance_runs
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
     Ending,
@@ -17,7 +17,7 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 SUBMISSION = Submission(StoredBytes(), StoredBytes(), "train.py", "laptop", 0)
 

@@ -12,12 +12,12 @@ import pytest
 
 from greedw_cli.scripts.command.whole import project_selection
 from greedw_cli.scripts.command.whole.commands import interpret
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.command_data import select_data
+from greedw_p2p.compute.shipping.credentials import CredentialCheck
+from greedw_p2p.compute.shipping.packages import PackageList
 from greedw_p2p.limits import PATH_DEPTH_MAX
-from greedw_p2p.program_errors import ProgramError
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.command_data import select_data
-from greedw_p2p.shipping.credentials import CredentialCheck
-from greedw_p2p.shipping.packages import PackageList
 from tests.limits.capped import assert_refused, capped_greedw, sparse
 
 pytestmark = pytest.mark.slow

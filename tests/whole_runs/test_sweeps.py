@@ -12,8 +12,8 @@ from greedw_cli.web.command import DashboardPage
 from greedw_cli.web.view import DashboardView
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.whole_runs.status import open_status
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     HostDevice,
     HostedAttempt,
@@ -23,7 +23,7 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 from tests.whole_runs.conftest import WAIT_S
 
 WITHOUT_RUNS = shutil.ignore_patterns("greedw-runs")

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from greedw_p2p.whole_runs.host import HostQueue, QueueFacts, advance_queue
-from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.host import HostQueue, QueueFacts, advance_queue
+from greedw_p2p.cluster.whole_runs.origin import OriginFacts, advance_runs
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
     Ending,
@@ -18,7 +18,7 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 SUCCESS = AttemptOutcome(Ending.EXITED, exit_code=0)
 NOW_S = 10**6

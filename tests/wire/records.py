@@ -10,8 +10,8 @@ from greedw_p2p.config import Config, Member
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import EntryIndex
 from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.plan.view import View
 from greedw_p2p.record import Record
-from greedw_p2p.view import View
 from greedw_p2p.wire.codec import KIND_OF
 
 ALL_TYPES = sorted(KIND_OF, key=lambda kind: KIND_OF[kind])

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import (
@@ -24,10 +25,9 @@ from greedw_p2p.ids import (
     StateDigest,
 )
 from greedw_p2p.limits import CONTROL_BODY_BYTES_MAX, KIB, MEMBERS_MAX, MIB, NAME_CHARS_MAX
-from greedw_p2p.log.entry import Entry, EntryKind
+from greedw_p2p.plan.view import RoundReport, ViewDelta
 from greedw_p2p.record import Record, pack
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, Contribution, MetricSums
-from greedw_p2p.view import RoundReport, ViewDelta
 from greedw_p2p.wire.codec import (
     BULK_LIMITS,
     BULK_TYPES,

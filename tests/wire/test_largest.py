@@ -3,6 +3,17 @@
 import pytest
 
 from greedw_daemon.worker.messages import PACKET_BYTES_MAX
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.durable import AcceptedConfig, DurableState, Succession
+from greedw_p2p.cluster.log.entry import (
+    CONTRIBUTIONS_MAX,
+    EVALUATIONS_MAX,
+    LOSS_BYTES,
+    SEGMENT_ROUNDS_MAX,
+    Entry,
+    EntryKind,
+)
+from greedw_p2p.cluster.log.job_queue import QueuedJob
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.ids import (
@@ -26,17 +37,7 @@ from greedw_p2p.limits import (
     TEXT_CHARS_MAX,
 )
 from greedw_p2p.links.cell import COST_CODE_MAX, LATENCY_CODE_MAX, LinkCell, Source
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import AcceptedConfig, DurableState, Succession
-from greedw_p2p.log.entry import (
-    CONTRIBUTIONS_MAX,
-    EVALUATIONS_MAX,
-    LOSS_BYTES,
-    SEGMENT_ROUNDS_MAX,
-    Entry,
-    EntryKind,
-)
-from greedw_p2p.log.job_queue import QueuedJob
+from greedw_p2p.plan.view import RoundReport, Speed, Stripe, Tree, View, ViewDelta, Workload
 from greedw_p2p.record import pack
 from greedw_p2p.reduction.parts import (
     FAULT_CHARS_MAX,
@@ -45,7 +46,6 @@ from greedw_p2p.reduction.parts import (
     Evaluation,
     MetricSums,
 )
-from greedw_p2p.view import RoundReport, Speed, Stripe, Tree, View, ViewDelta, Workload
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import (
     ControlMessage,

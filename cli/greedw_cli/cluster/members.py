@@ -31,9 +31,9 @@ from greedw_daemon.control.client import (
 )
 from greedw_daemon.control.offline import prepare_init, prepare_join, prepare_program_permission
 from greedw_daemon.network.addresses import is_loopback
+from greedw_p2p.cluster.invitation import extract_token, parse_token
+from greedw_p2p.cluster.node.status import NodeState, NodeStatus
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.invitation import extract_token, parse_token
-from greedw_p2p.node.status import NodeState, NodeStatus
 
 ProgramsOption = Annotated[
     bool | None,

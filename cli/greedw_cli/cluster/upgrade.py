@@ -25,9 +25,9 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.readiness import MemberBuild, Readiness, UpgradeStatus, check_trials
+from greedw_p2p.cluster.node.status import JobStage, NodeState
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NodeId
-from greedw_p2p.node.status import JobStage, NodeState
 
 TEST_START_TIMEOUT_S: Final = 300.0
 """Timeout for test-starting the installed version on every machine.

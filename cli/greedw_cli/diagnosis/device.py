@@ -121,8 +121,8 @@ def _report(device: str) -> DeviceReport:
     """Select a device as a worker does."""
     if importlib.util.find_spec("torch") is None:
         return DeviceReport()
-    from greedw_p2p.programs.host import ProgramHost  # noqa: PLC0415 - only in the probe
-    from greedw_p2p.pytorch.devices import select_device  # noqa: PLC0415
+    from greedw_p2p.compute.programs.host import ProgramHost  # noqa: PLC0415 - only in the probe
+    from greedw_p2p.compute.pytorch.devices import select_device  # noqa: PLC0415
 
     warnings: list[str] = []
     host = ProgramHost(device, warn=warnings.append)

@@ -22,10 +22,10 @@ from greedw_daemon.network.link_check import PADDING, PeerLink
 from greedw_daemon.network.listener import check_port
 from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY
 from greedw_daemon.network.service_detection import ServiceKind, detect_service
+from greedw_p2p.cluster.node.status import MemberStatus, NodeStatus
 from greedw_p2p.config import Address
 from greedw_p2p.errors import ConfigError, DaemonError, Exit, PeerError
-from greedw_p2p.explain.responses import RateStatus
-from greedw_p2p.node.status import MemberStatus, NodeStatus
+from greedw_p2p.plan.explain.responses import RateStatus
 from greedw_p2p.sizes import format_size
 
 CLOCK_OFFSET_MS_MAX: Final = 2_000

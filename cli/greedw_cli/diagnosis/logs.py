@@ -19,8 +19,8 @@ from greedw_cli.waiting import WaitingClient
 from greedw_daemon.cluster.state_dir import LOCK
 from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_daemon.system.proc_files import is_user_service, stderr_of
+from greedw_p2p.compute.program_errors import shell_word
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.program_errors import shell_word
 
 _TAIL: Final = "tail"
 

@@ -10,7 +10,7 @@ from typing import Final, Self
 from greedw_cli.console import json_text
 from greedw_cli.dashboard_address import SECRET_FILE
 from greedw_daemon.cluster.state_dir import AUTHORITY_KEY, CLUSTER, INVITES, NODE_KEY
-from greedw_p2p.shipping.secret_values import masked_text
+from greedw_p2p.compute.shipping.secret_values import masked_text
 
 REMOVED: Final = "(removed)"
 

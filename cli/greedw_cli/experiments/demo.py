@@ -33,10 +33,10 @@ from greedw_daemon.control.job_calls import SubmitTraining
 from greedw_daemon.harness.cluster import LocalCluster
 from greedw_daemon.harness.process import CALL_TIMEOUT_S, DaemonProcess
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.cluster.log.audit_report import AuditReport
+from greedw_p2p.cluster.node.status import JobStage, ModeStatus
 from greedw_p2p.description.kinds import DEFAULTS, MNIST_2NN
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.log.audit_report import AuditReport
-from greedw_p2p.node.status import JobStage, ModeStatus
 
 _MODEL_DEFAULTS: Final = DEFAULTS[MNIST_2NN]
 BATCH: Final = 800

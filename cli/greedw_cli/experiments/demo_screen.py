@@ -21,8 +21,8 @@ from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.observation.topology import parents_of
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_cli.waiting import REPORT_AFTER_S
-from greedw_p2p.log.audit_report import AuditReport
-from greedw_p2p.node.status import JobStage
+from greedw_p2p.cluster.log.audit_report import AuditReport
+from greedw_p2p.cluster.node.status import JobStage
 
 _STAGE_COLUMNS_MAX: Final = 80
 """Maximum width of a stage line, so that right-aligned times stay close to their text."""

@@ -26,9 +26,9 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.lab import common_slowdown
 from greedw_daemon.harness.lab_profile import PROFILES, load_profile, validate_conditions
+from greedw_p2p.cluster.node.status import MemberStatus
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.limits import MEMBERS_MAX
-from greedw_p2p.node.status import MemberStatus
 
 SCHEMA: Final = 1
 _STATUS_TIMEOUT_S: Final = 2.0

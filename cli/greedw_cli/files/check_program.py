@@ -12,10 +12,10 @@ from greedw_cli.console import print_json, print_line
 from greedw_cli.isolation import daemon_environment, run_isolated
 from greedw_cli.jobs.program_reads import program_environment
 from greedw_cli.jobs.program_start import PackedProgram
+from greedw_p2p.compute.shipping.bundle import unpack, write
 from greedw_p2p.description.optimizer_settings import OptimizerKind
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.shipping.bundle import unpack, write
 from greedw_p2p.sizes import format_size
 
 SCHEMA: Final = 1

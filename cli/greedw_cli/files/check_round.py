@@ -20,6 +20,8 @@ from greedw_daemon.worker.process.micro_batches.program_memory import (
     memory_headroom,
 )
 from greedw_daemon.worker.process.script_isolation import make_writes_private
+from greedw_p2p.compute.programs.host import ProgramHost
+from greedw_p2p.compute.shipping.launch import original_projects
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import ConfigError, DaemonError, GreedwError
 from greedw_p2p.ids import JobId
@@ -27,8 +29,6 @@ from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.limits import KIB
 from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.loading.registry import open_replica
-from greedw_p2p.programs.host import ProgramHost
-from greedw_p2p.shipping.launch import original_projects
 
 _MEASURE_S_MAX: Final = 2.0
 """Longest batch time that is measured. The time of a slower batch is extrapolated."""

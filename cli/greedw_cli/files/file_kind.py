@@ -8,6 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.configuration.settings import all_settings
+from greedw_p2p.cluster.invitation import extract_token
+from greedw_p2p.compute.notebook_cells import NOTEBOOK_SUFFIX
+from greedw_p2p.compute.shipping.bundle import collect
 from greedw_p2p.data.graphs.edge_columns import has_edge_header
 from greedw_p2p.data.graphs.unsupported_formats import is_unsupported_graph
 from greedw_p2p.data.language.columns import (
@@ -20,11 +23,8 @@ from greedw_p2p.data.language.conll import is_conll
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import pieces_of
 from greedw_p2p.errors import DataSetError, GreedwError
-from greedw_p2p.invitation import extract_token
 from greedw_p2p.limits import KIB
 from greedw_p2p.loading.script_detection import is_training_script
-from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
-from greedw_p2p.shipping.bundle import collect
 
 
 class FileKind(StrEnum):

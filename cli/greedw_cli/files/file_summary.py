@@ -13,6 +13,7 @@ from greedw_cli.jobs.job_options import build_request
 from greedw_daemon.configuration.settings import all_settings, collect_raw_settings, read_settings
 from greedw_daemon.configuration.sources import CONFIG_VARIABLE, gather
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.cluster.invitation import parse_token
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.data.input_files import open_regular
@@ -22,7 +23,6 @@ from greedw_p2p.data.paths import path_of, path_text
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.description.kinds import training_kinds
 from greedw_p2p.errors import DaemonError, DataSetError
-from greedw_p2p.invitation import parse_token
 from greedw_p2p.record import DIGEST_BYTES
 
 _OPTION_NAMES: Final = {"learning_rate": "lr", "data_dir": "data"}

@@ -4,10 +4,10 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.cluster.invitation import extract_token
 from greedw_p2p.data.decoding import text_in
 from greedw_p2p.data.input_files import open_stream
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.invitation import extract_token
 from greedw_p2p.limits import SETTINGS_BYTES_MAX
 
 STANDARD_INPUT: Final = "-"

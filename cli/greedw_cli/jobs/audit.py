@@ -13,10 +13,10 @@ from greedw_cli.jobs.job_text import TRAINING, JobTerms, terms_of
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.diagnostic_calls import AuditJob
+from greedw_p2p.cluster.log.audit_report import AuditReport, EpochSamples, RoundSpan
+from greedw_p2p.cluster.node.status import JobStage
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.limits import STATE_TRANSFER_TIMEOUT_S
-from greedw_p2p.log.audit_report import AuditReport, EpochSamples, RoundSpan
-from greedw_p2p.node.status import JobStage
 
 _INDENT = " " * 12
 

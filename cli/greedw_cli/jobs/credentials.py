@@ -7,8 +7,8 @@ from typing import TypeVar
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import ProvideCredentials
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.compute.shipping.launch import is_secret_variable
 from greedw_p2p.errors import Cause, DaemonError, Exit
-from greedw_p2p.shipping.launch import is_secret_variable
 
 _T = TypeVar("_T")
 

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at, sync_file_system
-from greedw_p2p.shipping.file_cache import DIGESTS, SETTLED_NS, FileCache
-from greedw_p2p.shipping.manifest import FileContent, hash_file
+from greedw_p2p.compute.shipping.file_cache import DIGESTS, SETTLED_NS, FileCache
+from greedw_p2p.compute.shipping.manifest import FileContent, hash_file
 
 _SINGLE_FLUSHES_MAX: Final = 64
 """After this many files, their whole file system is flushed once."""

@@ -11,9 +11,9 @@ from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.node.status import JobStage
+from greedw_p2p.compute.program_errors import format_names
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import JobStage
-from greedw_p2p.program_errors import format_names
 
 _LIST_HINT: Final = "greedw jobs lists them"
 

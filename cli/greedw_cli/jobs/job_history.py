@@ -19,7 +19,7 @@ from greedw_daemon.history.curves import (
     Curve,
     JobCurves,
 )
-from greedw_p2p.node.status import JobStage, JobStatus
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
 
 WINDOW_S_MIN: Final = 60.0
 WINDOW_FRACTION: Final = 0.1

@@ -7,8 +7,8 @@ from typing import Final
 
 from greedw_cli import formatting
 from greedw_cli.status_details import PARTICIPATING_STATES, JobDetails
+from greedw_p2p.cluster.node.status import MemberStatus, ModeStatus
 from greedw_p2p.description.kinds import PROGRAM, is_pagerank
-from greedw_p2p.node.status import MemberStatus, ModeStatus
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,10 +47,10 @@ from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.runs.termination import STOP_S_MAX
 from greedw_daemon.system.clock import process_age_s
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.status import JobStage
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import JobStage
 
 PREPARE_TIMEOUT_S: Final = 300.0
 """Timeout of a submission: every member first loads the data and may compile kernels."""

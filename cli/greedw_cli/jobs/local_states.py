@@ -8,10 +8,10 @@ from typing import Final
 from greedw_daemon.checkpoints.store import CheckpointStore, StoredCheckpoint
 from greedw_daemon.runs.recovery_states import RecoveryStates
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import JobId
-from greedw_p2p.shipping.hosted_scripts import script_machine
-from greedw_p2p.snapshot import Snapshot
 
 
 class LocalStates:

@@ -13,9 +13,9 @@ from greedw_cli.jobs.job_text import quorum_advice
 from greedw_cli.jobs.time_text import machines_text
 from greedw_cli.status_details import JobDetails
 from greedw_daemon.jobs.replies import StepLimit
+from greedw_p2p.cluster.node.status import Activity, JobStage, JobTiming
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import Activity, JobStage, JobTiming
-from greedw_p2p.shipping.hosted_scripts import script_machine
 
 _INTERVAL_S: Final = 3.0
 

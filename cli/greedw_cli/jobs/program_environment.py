@@ -17,15 +17,15 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import SetInterpreter
 from greedw_daemon.programs.environments.client import DIRECTORY, BuildRequest, build_environment
-from greedw_p2p.errors import DaemonError, DataSetError
-from greedw_p2p.program_errors import base_interpreter, format_names, install_command
-from greedw_p2p.shipping.command_imports import CommandImports, own_search_path
-from greedw_p2p.shipping.declared_requirements import (
+from greedw_p2p.compute.program_errors import base_interpreter, format_names, install_command
+from greedw_p2p.compute.shipping.command_imports import CommandImports, own_search_path
+from greedw_p2p.compute.shipping.declared_requirements import (
     Declaration,
     read_declaration,
     read_requirements_file,
 )
-from greedw_p2p.shipping.distributions import Inventory, name_of
+from greedw_p2p.compute.shipping.distributions import Inventory, name_of
+from greedw_p2p.errors import DaemonError, DataSetError
 
 _CALL_TIMEOUT_S: Final = 2.0
 

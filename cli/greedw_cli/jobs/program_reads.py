@@ -19,26 +19,26 @@ import msgspec
 from greedw_cli.isolation import daemon_environment, run_isolated, serve
 from greedw_cli.waiting import reporting_wait
 from greedw_daemon.worker.process.script_isolation import make_writes_private
+from greedw_p2p.compute.interception.overlay_policy import leave_unless_files_changed
+from greedw_p2p.compute.interception.watcher import OverlaidPathWatcher
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.bundle import collect
+from greedw_p2p.compute.shipping.declared_requirements import read_declaration
+from greedw_p2p.compute.shipping.file_access import FileAccesses, FileRecorder
+from greedw_p2p.compute.shipping.file_selection import has_other_files
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.compute.shipping.package_listing import list_packages, third_party_imports
+from greedw_p2p.compute.shipping.packages import PackageList
 from greedw_p2p.errors import Cause, DaemonError, DataSetError, GreedwError
-from greedw_p2p.interception.overlay_policy import leave_unless_files_changed
-from greedw_p2p.interception.watcher import OverlaidPathWatcher
 from greedw_p2p.loading.script_detection import (
     ScriptError,
     defines_functions,
     may_step,
     refusing_training,
 )
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.bundle import collect
-from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.file_access import FileAccesses, FileRecorder
-from greedw_p2p.shipping.file_selection import has_other_files
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.shipping.package_listing import list_packages, third_party_imports
-from greedw_p2p.shipping.packages import PackageList
 
 if TYPE_CHECKING:
-    from greedw_p2p.programs.program import Program
+    from greedw_p2p.compute.programs.program import Program
 
 SAMPLES_READ: Final = 32
 """Number of evenly spaced samples that are read from each data set."""

@@ -19,23 +19,28 @@ from greedw_cli.waiting import reporting_wait
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.job_calls import ProvideCredentials, Upload
 from greedw_daemon.control.server import BODY_BYTES_MAX
+from greedw_p2p.compute.program_errors import ProgramError, format_name, format_names
+from greedw_p2p.compute.shipping.bundle import Bundle, collect, digest_of, pack, read_file
+from greedw_p2p.compute.shipping.declared_requirements import read_declaration
+from greedw_p2p.compute.shipping.file_access import FileAccesses
+from greedw_p2p.compute.shipping.file_layout import (
+    LAYOUT_FILE,
+    METADATA_DIRECTORY,
+    FileLayout,
+    encoded,
+)
+from greedw_p2p.compute.shipping.file_selection import FileSelection, select_files
+from greedw_p2p.compute.shipping.hosted_scripts import is_hosted
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.compute.shipping.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
+from greedw_p2p.compute.shipping.package_listing import list_packages
+from greedw_p2p.compute.shipping.packages import PACKAGE_LIST_FILE, PackageList
+from greedw_p2p.compute.shipping.start_variables import DEFAULT_HASH_SEED, HASH_SEED
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.limits import JOB_SOURCE_FILES_MAX, MIB
 from greedw_p2p.loading.script_detection import check_source
-from greedw_p2p.program_errors import ProgramError, format_name, format_names
 from greedw_p2p.record import pack as pack_record
-from greedw_p2p.shipping.bundle import Bundle, collect, digest_of, pack, read_file
-from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.file_access import FileAccesses
-from greedw_p2p.shipping.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout, encoded
-from greedw_p2p.shipping.file_selection import FileSelection, select_files
-from greedw_p2p.shipping.hosted_scripts import is_hosted
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, DataStream, Ranges
-from greedw_p2p.shipping.package_listing import list_packages
-from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE, PackageList
-from greedw_p2p.shipping.start_variables import DEFAULT_HASH_SEED, HASH_SEED
 from greedw_p2p.sizes import format_size
 
 PANEL: Final = "Your own program"

@@ -32,9 +32,9 @@ from greedw_cli.jobs.program_output import ProgramOutput
 from greedw_cli.jobs.throughput import ThroughputMeter
 from greedw_cli.status_details import JobDetails, NodeDetails, unavailable_members
 from greedw_daemon.control.client import ControlClient
+from greedw_p2p.cluster.node.status import JobStage, MemberStatus, NodeState
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import JobStage, MemberStatus, NodeState
 
 LINE_INTERVAL_S: Final = 10.0
 POLL_S: Final = 0.25

@@ -8,8 +8,8 @@ from pathlib import Path
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.whole_runs.directories import read_command, read_sent_run
+from greedw_p2p.compute.shipping.project_files import marked_project
 from greedw_p2p.errors import GreedwError
-from greedw_p2p.shipping.project_files import marked_project
 
 
 def other_projects(state_dir: Path, runs: Iterable[RunStatus]) -> dict[str, Path]:

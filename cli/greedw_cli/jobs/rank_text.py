@@ -8,8 +8,8 @@ from greedw_cli import formatting
 from greedw_cli.jobs.sample_shares import shares_text
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.runs.status import RankDetails, RankDevice
+from greedw_p2p.cluster.ranks.placement import option_text
 from greedw_p2p.config import is_secondary_name
-from greedw_p2p.ranks.placement import option_text
 from greedw_p2p.sizes import format_size
 
 DEVICE_TITLES: Final = ("device", "ranks", "idle", "sends", "memory")

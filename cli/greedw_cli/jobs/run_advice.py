@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from greedw_daemon.jobs.replies import StepLimit
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.adapters.refusals.rank_advice import LARGER_BATCH, OWN_OPTION, RANK_ADVICE
-from greedw_p2p.program_errors import NeedsRanksError
+from greedw_p2p.compute.program_errors import NeedsRanksError
+from greedw_p2p.scripts.refusals.rank_advice import LARGER_BATCH, OWN_OPTION, RANK_ADVICE
 
 WHOLE_BATCH_EFFECT: Final = "batch statistics and in-batch negatives stay within each batch"
 

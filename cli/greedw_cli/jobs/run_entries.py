@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.checkpoints.own_weights import OwnWeights
 from greedw_daemon.runs.status import OwnProgress, RunStatus
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.status import JobStage
 from greedw_p2p.description.kinds import PROGRAM
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import JobStage
 
 _STAGES: Final = {
     RunState.FINISHED: JobStage.FINISHED,

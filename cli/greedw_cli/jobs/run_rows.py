@@ -25,8 +25,8 @@ from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.runs.status import RunStatus, idle_gpu_text
 from greedw_daemon.system.durations import format_duration
 from greedw_daemon.system.terminal_text import single_line
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.limits import SWEEP_S
-from greedw_p2p.log.history import RunState
 
 TITLES: Final = "run", "state", "on", "time", "arguments", "last output"
 

@@ -10,7 +10,7 @@ from greedw_cli.jobs.time_text import comparison_text
 from greedw_cli.status_details import NodeDetails, newest_job
 from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.system.durations import format_duration
-from greedw_p2p.log.history import RunState
+from greedw_p2p.cluster.log.history import RunState
 
 
 def run_of_newest_job(node: NodeDetails) -> RunStatus | None:

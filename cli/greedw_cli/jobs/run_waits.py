@@ -14,9 +14,9 @@ from greedw_cli.waiting import WaitLine
 from greedw_daemon.control.call import SCHEMA
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.compute.program_errors import format_names
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.log.history import RunState
-from greedw_p2p.program_errors import format_names
 
 _POLL_S: Final = 0.5
 _OUTAGE_S_MAX: Final = 60.0

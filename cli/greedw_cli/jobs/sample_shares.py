@@ -5,9 +5,9 @@ from collections.abc import Mapping
 
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.diagnostic_calls import AuditJob
+from greedw_p2p.cluster.node.status import JobStatus
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import JobStatus
 
 
 def samples_of(client: ControlClient, job: JobStatus, used_steps: int | None) -> Counter[str]:

@@ -6,10 +6,10 @@ from typing import Final, NamedTuple
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
-from greedw_p2p.adapters.user_process.failures import OUTAGE_S_MAX
+from greedw_p2p.cluster.node.status import JobStage, NodeState
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
 from greedw_p2p.errors import NO_ROOM_HINT, Cause, DaemonError, Exit
-from greedw_p2p.node.status import JobStage, NodeState
-from greedw_p2p.shipping.hosted_scripts import script_machine
+from greedw_p2p.scripts.script_process.failures import OUTAGE_S_MAX
 
 _RECOVERY_S: Final = 300.0
 """The limit for a cluster that is recovering, such as one whose workers load the job again."""

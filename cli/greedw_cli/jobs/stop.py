@@ -35,11 +35,11 @@ from greedw_daemon.runs.abandoned_jobs import abandon_job
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.runs.termination import GRACE_PERIOD_S
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.status import JobStage
+from greedw_p2p.compute.program_errors import format_names
 from greedw_p2p.config import secondary_prefix
 from greedw_p2p.errors import DaemonError, Exit, with_hint
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import JobStage
-from greedw_p2p.program_errors import format_names
 
 _POLL_S: Final = 0.25
 _WHOLE_RUN_S: Final = GRACE_PERIOD_S + 20.0

@@ -3,8 +3,8 @@
 from typing import Final
 
 from greedw_cli import formatting
+from greedw_p2p.cluster.node.status import JobStage, JobStatus, TimeComparison
 from greedw_p2p.description.mode import Reduction
-from greedw_p2p.node.status import JobStage, JobStatus, TimeComparison
 
 _SAME_RATIO: Final = 1.05
 """Times within this ratio count as equal, because the estimate is no more accurate."""

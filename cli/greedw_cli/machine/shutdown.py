@@ -17,8 +17,8 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient, start_hint
 from greedw_daemon.control.starting import is_starting
 from greedw_daemon.control.status import DaemonStatus
+from greedw_p2p.cluster.node.status import NodeState
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import NodeState
 
 SHUTDOWN_S: Final = 660.0
 """Shutdown timeout: 10 minutes for the current round, plus 60 s for consensus. A large state adds

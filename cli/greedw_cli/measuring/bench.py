@@ -24,9 +24,9 @@ from greedw_daemon.harness.process import CALL_TIMEOUT_S as CALL_S
 from greedw_daemon.system.measurements import available_bytes
 from greedw_daemon.worker.shared_memory import Regions
 from greedw_p2p import sizes
+from greedw_p2p.compute.jobs.allreduce import PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MIN, allreduce_layout
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.jobs.allreduce import PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MIN, allreduce_layout
 from greedw_p2p.limits import MIB
 from greedw_p2p.sizes import format_size
 

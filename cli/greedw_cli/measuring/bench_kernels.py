@@ -216,8 +216,8 @@ def _seconds(step: Step) -> float:
 def _greedw_step(kind: str, batches: Sequence[Batch]) -> Step:
     """Return greedw's step function, which double-buffers its state as a worker does."""
     # Imported lazily: these modules load numba, which would slow down other commands.
+    from greedw_p2p.compute.optim.optimizer import Optimizer, Step  # noqa: PLC0415
     from greedw_p2p.kernels.arrays import aligned_floats  # noqa: PLC0415
-    from greedw_p2p.optim.optimizer import Optimizer, Step  # noqa: PLC0415
 
     model, defaults = open_model(kind), DEFAULTS[kind]
     # greedw sums the gradient over the batch and PyTorch averages it, so the learning rate is

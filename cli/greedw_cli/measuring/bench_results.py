@@ -6,8 +6,8 @@ from statistics import mean, median, quantiles
 from typing import Any, Final
 
 from greedw_cli import formatting
+from greedw_p2p.cluster.node.stats.measurements import RoundMeasurement
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.sizes import format_size
 
 SCHEMA: Final = 1

@@ -23,11 +23,11 @@ from greedw_daemon.control.call import Call, ReplyT
 from greedw_daemon.control.diagnostic_calls import GetMeasurements
 from greedw_daemon.control.job_calls import SubmitAllReduce
 from greedw_daemon.jobs.job_request import AllReduceRequest
+from greedw_p2p.cluster.node.stats.measurements import RoundMeasurement
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
 from greedw_p2p.description.kinds import ALLREDUCE
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.stats.measurements import RoundMeasurement
-from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.sizes import format_size
 
 POLL_S: Final = 0.5

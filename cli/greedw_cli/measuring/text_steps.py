@@ -10,16 +10,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from greedw_cli.measuring.torch_models import with_threads
+from greedw_p2p.compute.jobs.built_in.texts import SparseEmbeddingUpdate
+from greedw_p2p.compute.models.text_cnn import HIDDEN, MAPS, WIDTHS, TextCnn, Texts
+from greedw_p2p.compute.optim.optimizer import Optimizer, Step
 from greedw_p2p.data.language.texts import TextSet, load_texts
 from greedw_p2p.description.kinds import ADAM_LEARNING_RATE
 from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSettings
 from greedw_p2p.description.text_settings import DIMENSION, TextSettings
-from greedw_p2p.jobs.built_in.texts import SparseEmbeddingUpdate
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.kernels.dropout import sample_keys
 from greedw_p2p.kernels.time_pooling import Spans
-from greedw_p2p.models.text_cnn import HIDDEN, MAPS, WIDTHS, TextCnn, Texts
-from greedw_p2p.optim.optimizer import Optimizer, Step
 
 SEED: Final = 1
 

@@ -12,9 +12,9 @@ import msgspec
 from greedw_cli import formatting
 from greedw_cli.measuring.bench_results import table_lines
 from greedw_p2p.atomic_files import replacing
+from greedw_p2p.cluster.node.stats.measurements import RoundMeasurement
 from greedw_p2p.description.mode import Shares
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.stats.measurements import RoundMeasurement
 from greedw_p2p.sizes import format_size
 
 SCHEMA: Final = 1

@@ -42,12 +42,12 @@ from greedw_daemon.history.metrics_log import (
     RoundMetrics,
 )
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.cluster.node.stats.measurements import RoundMeasurement
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
 from greedw_p2p.description.kinds import PAGERANK
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.stats.measurements import RoundMeasurement
-from greedw_p2p.node.status import JobStage, JobStatus
 
 PLANS: Final = {
     SOLO: PlanStyle.AUTO,

@@ -28,14 +28,14 @@ from greedw_daemon.jobs.resumption import ResumeRequest, choose_checkpoint
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.store.entries import ALL_STEPS
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
+from greedw_p2p.compute.jobs.model_labels import ModelLabels
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.data.input_files import open_regular
 from greedw_p2p.description.kinds import is_benchmark, training_kinds
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError, DaemonError
-from greedw_p2p.jobs.model_labels import ModelLabels
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import JobStage, JobStatus
-from greedw_p2p.snapshot import Snapshot
 
 _CALL_TIMEOUT_S: Final = 2.0
 _ELSEWHERE: Final = "run this command on a machine that took part until the end"

@@ -15,6 +15,7 @@ from greedw_cli.models.export_program import export_program
 from greedw_cli.models.trained_program import DeviceOption
 from greedw_daemon.checkpoints.export import Format
 from greedw_daemon.checkpoints.export import export as write_export
+from greedw_p2p.compute.jobs.model_labels import ModelLabels
 from greedw_p2p.data.graphs.edge_format import detect_file_format
 from greedw_p2p.data.graphs.node_names import read_names
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
@@ -28,7 +29,6 @@ from greedw_p2p.description.kinds import (
 )
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.model_labels import ModelLabels
 
 SCHEMA: Final = 1
 
@@ -138,7 +138,7 @@ def _model_labels_of(loaded: LoadedCheckpoint) -> ModelLabels | None:
     if model_labels is not None or spec.kind not in training_kinds():
         return model_labels
     # Imported lazily: it loads numba, which would slow down other exports.
-    from greedw_p2p.jobs.built_in.trained import DIGIT_LABELS, read_job_labels  # noqa: PLC0415
+    from greedw_p2p.compute.jobs.built_in.trained import DIGIT_LABELS, read_job_labels  # noqa: PLC0415
 
     if spec.kind != TEXT_CNN:
         return DIGIT_LABELS

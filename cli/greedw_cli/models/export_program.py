@@ -18,9 +18,9 @@ from greedw_cli.models.trained_program import (
 )
 from greedw_daemon.checkpoints.arrays import save_safetensors
 from greedw_daemon.checkpoints.export import Format, atomic_write, encode_arrays
+from greedw_p2p.compute.program_errors import format_names
+from greedw_p2p.compute.snapshot import Snapshot, no_progress
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.program_errors import format_names
-from greedw_p2p.snapshot import Snapshot, no_progress
 
 _OPTIMIZER: Final = "optimizer"
 """Name under which a snapshot stores the state of a program's ``optimizer()``. It is the prefix of
@@ -89,7 +89,7 @@ def main(encoded_request: bytes) -> _ExportResponse:
 def _write_model(request: _ExportRequest) -> tuple[str, ...]:
     # Imported lazily: they load numba, which the parent command does not need.
     from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, SCHEMA, ModelDescription  # noqa: PLC0415
-    from greedw_p2p.programs.host import print_warning  # noqa: PLC0415
+    from greedw_p2p.compute.programs.host import print_warning  # noqa: PLC0415
 
     trained = trained_program_of(request)
     spec, arrays, external_parameters = (
@@ -112,7 +112,7 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
             " --optimizer-state adds such parameters to the file"
         )
     if trained.file.is_torch:
-        from greedw_p2p.pytorch.export import file_formats  # noqa: PLC0415
+        from greedw_p2p.compute.pytorch.export import file_formats  # noqa: PLC0415
 
         if request.form is Format.PT:
             with open(request.descriptor, "wb") as file:
@@ -151,8 +151,8 @@ def _write_model(request: _ExportRequest) -> tuple[str, ...]:
 
 def _optimizer_arrays(snapshot: Snapshot, form: Format) -> dict[str, Any]:
     """Return the tensors of a program's ``optimizer()``, and warn about missing state."""
-    from greedw_p2p.programs.host import print_warning  # noqa: PLC0415
-    from greedw_p2p.pytorch.tensor_io import read_tensor  # noqa: PLC0415
+    from greedw_p2p.compute.programs.host import print_warning  # noqa: PLC0415
+    from greedw_p2p.compute.pytorch.tensor_io import read_tensor  # noqa: PLC0415
 
     names = [name for name in snapshot.arrays if name.startswith(f"{_OPTIMIZER}.")]
     if not names:

@@ -12,8 +12,8 @@ from greedw_daemon.configuration.settings import collect_raw_settings, read_sett
 from greedw_daemon.programs.environments.interpreters import interpreter_problem, is_own_interpreter
 from greedw_daemon.programs.files import DIRECTORY, ENVIRONMENT_LINK, ProgramFiles
 from greedw_daemon.upgrading.installation import installed_build
+from greedw_p2p.compute.program_errors import base_interpreter
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.program_errors import base_interpreter
 
 
 def training_interpreter(state_dir: Path, job: str, digest: str, *, is_stored: bool) -> str:

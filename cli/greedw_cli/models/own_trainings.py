@@ -10,10 +10,10 @@ from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_daemon.cluster.state_dir import read_history
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.whole_runs.directories import sent_record_path, sent_run_ids
+from greedw_p2p.cluster.log.history import UNCOUNTED_STEPS, OwnSteps, RunState
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.data.input_files import open_regular
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, StateDirError
-from greedw_p2p.log.history import UNCOUNTED_STEPS, OwnSteps, RunState
-from greedw_p2p.snapshot import Snapshot
 
 
 @dataclass(frozen=True, slots=True)

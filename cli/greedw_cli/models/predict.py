@@ -19,12 +19,12 @@ from greedw_cli.models.predict_built_in import (
 from greedw_cli.models.predict_program import ARRAY_SUFFIX, Predictions, predict_with_program
 from greedw_cli.models.trained_program import DeviceOption
 from greedw_daemon.system.terminal_text import escape_json_controls
+from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping
+from greedw_p2p.compute.shipping.bundle import collect
 from greedw_p2p.data.paths import absolute_text, path_of, path_text
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.loading.script_detection import check_source
-from greedw_p2p.programs.type_guards import is_list_or_tuple, is_mapping
-from greedw_p2p.shipping.bundle import collect
 
 
 def predict(

@@ -20,8 +20,8 @@ from greedw_p2p.description.kinds import TEXT_CNN, training_kinds
 from greedw_p2p.errors import ConfigError, DaemonError, DataSetError, Exit, GreedwError, JobError
 
 if TYPE_CHECKING:
-    from greedw_p2p.inference.prediction import SamplePrediction
-    from greedw_p2p.jobs.built_in.trained import TrainedModel
+    from greedw_p2p.compute.jobs.built_in.trained import TrainedModel
+    from greedw_p2p.loading.inference.prediction import SamplePrediction
 
 SCHEMA: Final = 1
 STANDARD_INPUT: Final = "-"
@@ -64,7 +64,7 @@ def checkpoint_source(
     spec = state.spec
 
     def load() -> "TrainedModel":
-        from greedw_p2p.jobs.built_in.trained import model_from_state  # noqa: PLC0415
+        from greedw_p2p.compute.jobs.built_in.trained import model_from_state  # noqa: PLC0415
 
         return model_from_state(spec, loaded.state, loaded.model_labels, inputs.data)
 
@@ -95,7 +95,7 @@ def export_source(file: Path, inputs: PredictionInputs) -> ModelSource:
     exported = read_export(file)
 
     def load() -> "TrainedModel":
-        from greedw_p2p.jobs.built_in.trained import model_from_arrays, read_text_labels  # noqa: PLC0415
+        from greedw_p2p.compute.jobs.built_in.trained import model_from_arrays, read_text_labels  # noqa: PLC0415
 
         model_labels = exported.model_labels
         if model_labels is None and inputs.data:
@@ -114,7 +114,7 @@ def predict_and_print(source: ModelSource, inputs: PredictionInputs, *, as_json:
     """Run a model on the inputs and print its predictions."""
     _check(source, inputs)
     # Imported lazily: it loads numba, which would slow down other commands.
-    from greedw_p2p.inference.prediction import predict_files, predict_texts  # noqa: PLC0415
+    from greedw_p2p.loading.inference.prediction import predict_files, predict_texts  # noqa: PLC0415
 
     labels = "" if inputs.labels is None else str(inputs.labels)
     try:

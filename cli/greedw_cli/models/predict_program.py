@@ -116,8 +116,8 @@ def main(encoded_request: bytes) -> Predictions:
 
 def _predictions(request: _PredictRequest) -> Predictions:
     # Imported lazily: they load numba, which the parent command does not need.
-    from greedw_p2p.inference.outputs import to_json_value  # noqa: PLC0415
-    from greedw_p2p.inference.program_prediction import predict  # noqa: PLC0415
+    from greedw_p2p.loading.inference.outputs import to_json_value  # noqa: PLC0415
+    from greedw_p2p.loading.inference.program_prediction import predict  # noqa: PLC0415
 
     os.lseek(request.files, 0, os.SEEK_SET)
     with open(request.files, "rb") as path_list:

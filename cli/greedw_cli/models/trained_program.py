@@ -29,17 +29,17 @@ from greedw_daemon.worker.process.script_isolation import (
     make_writes_private,
     refuse_visible_project,
 )
+from greedw_p2p.compute.shipping.launch import original_projects
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.data.paths import path_of
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import CheckpointError, ConfigError, DaemonError, DataSetError, GreedwError
 from greedw_p2p.ids import ContentDigest
-from greedw_p2p.shipping.launch import original_projects
-from greedw_p2p.snapshot import Snapshot
 
 if TYPE_CHECKING:
-    from greedw_p2p.inference.trained import TrainedProgram
+    from greedw_p2p.loading.inference.trained import TrainedProgram
 
 _CALL_TIMEOUT_S: Final = 2.0
 
@@ -224,8 +224,8 @@ def trained_program_of(request: ProgramRequest, output: Path | None = None) -> "
     # Imported lazily: the parent command does not need numpy.
     import numpy as np  # noqa: PLC0415
 
-    from greedw_p2p.inference.trained import TrainedProgram  # noqa: PLC0415
-    from greedw_p2p.programs.host import ProgramHost  # noqa: PLC0415
+    from greedw_p2p.compute.programs.host import ProgramHost  # noqa: PLC0415
+    from greedw_p2p.loading.inference.trained import TrainedProgram  # noqa: PLC0415
 
     host = ProgramHost(request.device or configured_device())
     content = mmap.mmap(request.checkpoint, 0, access=mmap.ACCESS_COPY)

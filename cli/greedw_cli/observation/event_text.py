@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Final
 
 from greedw_cli import formatting
-from greedw_p2p.node.status import ReportedEvent
+from greedw_p2p.cluster.node.status import ReportedEvent
 
 Field = str | int | float | None
 

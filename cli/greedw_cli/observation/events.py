@@ -15,8 +15,8 @@ from greedw_cli.daemon import CALL_TIMEOUT_S, StateDir, connect
 from greedw_cli.observation import event_text
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
+from greedw_p2p.cluster.node.status import ReportedEvent
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import ReportedEvent
 
 SCHEMA: Final = 1
 WAIT_S: Final = 20

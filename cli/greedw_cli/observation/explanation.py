@@ -15,7 +15,7 @@ from greedw_cli.observation.plan_text import (
     ratio_to_bound,
 )
 from greedw_p2p.description.mode import PlanStyle
-from greedw_p2p.explain.responses import (
+from greedw_p2p.plan.explain.responses import (
     AlternativeStatus,
     ExplanationStatus,
     HopStatus,

@@ -13,7 +13,7 @@ from greedw_cli.observation.plan_text import bottleneck_cell, draw_first_stripe
 from greedw_cli.observation.topology import PLANNING_TIMEOUT_S
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.diagnostic_calls import ForecastPlan
-from greedw_p2p.explain.responses import ForecastStatus
+from greedw_p2p.plan.explain.responses import ForecastStatus
 from greedw_p2p.plan.stripe_selection import GAIN_PERCENT
 from greedw_p2p.plan.trees.shape import describe_shape
 from greedw_p2p.sizes import format_size

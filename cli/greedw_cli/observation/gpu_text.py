@@ -5,7 +5,7 @@ from typing import Final
 
 from greedw_cli import formatting
 from greedw_daemon.runs.status import GpuStatus
-from greedw_p2p.whole_runs.records import gigabytes
+from greedw_p2p.cluster.whole_runs.records import gigabytes
 
 _COLUMNS: Final = 68
 """With its label, a line then fits into 80 columns."""

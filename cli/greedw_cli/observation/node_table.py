@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from greedw_cli import formatting
-from greedw_p2p.node.status import MemberStatus
+from greedw_p2p.cluster.node.status import MemberStatus
 from greedw_p2p.sizes import format_size
 
 

@@ -6,8 +6,8 @@ from typing import Final
 from greedw_cli import formatting
 from greedw_cli.console import make_console
 from greedw_cli.observation.tree_text import children_of, draw, wrapped
-from greedw_p2p.explain.link_load import BoundBy, NetworkPart
-from greedw_p2p.explain.responses import LimitStatus, PlanStatus, StripeStatus
+from greedw_p2p.plan.explain.link_load import BoundBy, NetworkPart
+from greedw_p2p.plan.explain.responses import LimitStatus, PlanStatus, StripeStatus
 from greedw_p2p.plan.trees.shape import TreeShape
 
 _NAMED_MAX: Final = 4

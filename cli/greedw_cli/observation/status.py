@@ -49,11 +49,7 @@ from greedw_cli.status_details import (
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.diagnostic_calls import BottleneckReply, FindBottleneck
 from greedw_daemon.network.reachability import LISTEN_HINT, LOOPBACK_ONLY
-from greedw_p2p.description.kinds import PROGRAM
-from greedw_p2p.description.mode import Reduction
-from greedw_p2p.errors import Exit
-from greedw_p2p.explain.responses import BottleneckStatus
-from greedw_p2p.node.status import (
+from greedw_p2p.cluster.node.status import (
     HealthWarning,
     JobStage,
     MemberStatus,
@@ -62,6 +58,10 @@ from greedw_p2p.node.status import (
     NodeStatus,
     TopologyStatus,
 )
+from greedw_p2p.description.kinds import PROGRAM
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.errors import Exit
+from greedw_p2p.plan.explain.responses import BottleneckStatus
 
 HEALTHY: Final = "healthy"
 NEEDS_ATTENTION: Final = frozenset({JobStage.FAILED, JobStage.PAUSED})

@@ -8,9 +8,9 @@ from greedw_cli import formatting
 from greedw_cli.jobs.run_text import run_of_newest_job, running_ranks
 from greedw_cli.status_details import NodeDetails, newest_job, unavailable_members
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.status import HealthWarning, JobStage, MemberStatus
 from greedw_p2p.limits import EVICT_AFTER_US
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import HealthWarning, JobStage, MemberStatus
 
 NAMED_MAX: Final = 8
 """Maximum number of members listed by name. The rest are counted."""

@@ -15,8 +15,8 @@ from greedw_cli.observation.tree_text import wrapped
 from greedw_daemon.control import calls
 from greedw_daemon.control.call import reply_json
 from greedw_daemon.control.diagnostic_calls import ExplainPlan
-from greedw_p2p.explain.responses import LinkStatus
-from greedw_p2p.node.status import JobStage, JobStatus, NodeStatus, TopologyStatus
+from greedw_p2p.cluster.node.status import JobStage, JobStatus, NodeStatus, TopologyStatus
+from greedw_p2p.plan.explain.responses import LinkStatus
 from greedw_p2p.plan.stripe_selection import IDLE_BYTES
 from greedw_p2p.plan.trees.shape import describe_shape
 from greedw_p2p.sizes import format_size

@@ -8,16 +8,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_p2p.adapters.libraries.pytorch_variables import PYTORCH_SWITCHES
-from greedw_p2p.errors import DaemonError
-from greedw_p2p.shipping.bundle import Bundle
-from greedw_p2p.shipping.launch import (
+from greedw_p2p.compute.shipping.bundle import Bundle
+from greedw_p2p.compute.shipping.launch import (
     LaunchSettings,
     is_secret_variable,
     portable_variables,
     referenced_variables,
 )
-from greedw_p2p.shipping.start_variables import encode_start_variables
+from greedw_p2p.compute.shipping.start_variables import encode_start_variables
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.scripts.libraries.pytorch_variables import PYTORCH_SWITCHES
 
 _SUBSTITUTION: Final = re.compile(r"\$\{?(?:oc\.env:)?(\w+)")
 """A variable in a shell script, or in a configuration file of Hydra."""

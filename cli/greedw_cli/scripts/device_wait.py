@@ -21,8 +21,8 @@ from greedw_daemon.control.job_calls import ClaimGpu
 from greedw_daemon.control.whole_run_calls import ClaimDevice
 from greedw_daemon.jobs.pending.records import GpuClaim
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.programs.device_turn import DEVICE_TURN
 
 _POLL_S: Final = 0.5
 _OUTAGE_S_MAX: Final = 60.0

@@ -49,27 +49,27 @@ from greedw_daemon.runs.abandoned_jobs import UNUSED_JOB, abandon_job, is_job_ab
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.recovery_states import RecoveryStates
 from greedw_daemon.runs.script_files import ScriptFiles, open_state
-from greedw_p2p.adapters.member.program import gradient_norm_in
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
-from greedw_p2p.adapters.recipes.step_values import GRADIENT_NORM, RowLayout
-from greedw_p2p.adapters.user_process.script_errors import (
-    JobLeftError,
-    RunStoppedError,
-    suppressing_failures,
-)
+from greedw_p2p.cluster.node.status import JobStage, ModeStatus, NodeState
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.programs.model_file import ModelFile
+from greedw_p2p.compute.programs.stored_model import read_model_file
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.description.old_failures import diagnose_old_reason
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY, ScriptSettings
 from greedw_p2p.errors import Cause, CheckpointError, DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.status import JobStage, ModeStatus, NodeState
 from greedw_p2p.plan.measured_steps import WARM_UP_ROUNDS, WINDOW_ROUNDS
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.programs.stored_model import read_model_file
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.hosted_scripts import script_machine
-from greedw_p2p.snapshot import Snapshot
+from greedw_p2p.scripts.member.program import gradient_norm_in
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary, with_kept_steps
+from greedw_p2p.scripts.recipes.step_values import GRADIENT_NORM, RowLayout
+from greedw_p2p.scripts.script_process.script_errors import (
+    JobLeftError,
+    RunStoppedError,
+    suppressing_failures,
+)
 
 _POLL_S: Final = 0.05
 _STATUS_INTERVAL_S: Final = 0.5
@@ -128,7 +128,7 @@ class FollowState(enum.Enum):
 
 
 class RemoteJob:
-    """Implements :class:`greedw_p2p.adapters.user_process.remote_training.ScriptJob`."""
+    """Implements :class:`greedw_p2p.scripts.script_process.remote_training.ScriptJob`."""
 
     def __init__(
         self, directory: RunDirectory, job: str, recipe_summary: RecipeSummary, program: str

@@ -13,10 +13,10 @@ from greedw_cli.console import print_stderr
 from greedw_daemon.system.delayed_interrupt import delay_sigint
 
 _PROTECTED_MODULES: Final = (
-    "greedw_p2p.adapters.user_process.",
-    "greedw_p2p.adapters.guards.outdated_state",
-    "greedw_p2p.adapters.restart.",
-    "greedw_p2p.pytorch.offloading",
+    "greedw_p2p.scripts.script_process.",
+    "greedw_p2p.scripts.guards.outdated_state",
+    "greedw_p2p.scripts.restart.",
+    "greedw_p2p.compute.pytorch.offloading",
     "greedw_cli.scripts.script_process.training_process",
 )
 

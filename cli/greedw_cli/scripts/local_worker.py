@@ -17,10 +17,10 @@ from contextlib import ExitStack, contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Final
 
-from greedw_p2p.adapters.script_code.origins import module_name
-from greedw_p2p.adapters.script_code.own_code import is_own_module
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.programs.device_turn import DEVICE_TURN
+from greedw_p2p.scripts.script_code.origins import module_name
+from greedw_p2p.scripts.script_code.own_code import is_own_module
 
 if TYPE_CHECKING:  # a script that stays alone does not import a worker's code
     from greedw_daemon.worker.thread import WorkerThread

@@ -20,10 +20,10 @@ from typing import Final
 from greedw_daemon.system.file_tracing import AfterSuccess
 from greedw_daemon.system.proc_files import all_processes, open_files
 from greedw_p2p.atomic_files import replacing
+from greedw_p2p.compute.interception.overlay import may_be_result, starts_with
+from greedw_p2p.compute.program_errors import format_names
+from greedw_p2p.compute.programs.marked_lines import write_message
 from greedw_p2p.disk_limit import growth_bytes, require_room
-from greedw_p2p.interception.overlay import may_be_result, starts_with
-from greedw_p2p.program_errors import format_names
-from greedw_p2p.programs.marked_lines import write_message
 
 _DIRECTORY: Final = "earlier-files"
 _JOURNAL: Final = "journal"

@@ -33,13 +33,13 @@ from greedw_daemon.runs.run_output import store_alone_reason
 from greedw_daemon.runs.run_times import read_times, write_times
 from greedw_daemon.system.measurements import work_ns
 from greedw_daemon.worker.run_queue import ProgramRunQueueWait
+from greedw_p2p.cluster.log.history import RunTimes, TimeParts
+from greedw_p2p.cluster.node.status import JobStatus, JobTiming, ModeStatus, TimeComparison
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.programs.garbage import fewer_collections
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.history import RunTimes, TimeParts
-from greedw_p2p.node.status import JobStatus, JobTiming, ModeStatus, TimeComparison
 from greedw_p2p.plan.mode import is_faster
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.garbage import fewer_collections
-from greedw_p2p.shipping.hosted_scripts import script_machine
 
 _CORRECTION_S: Final = 150.0
 """The lifetime of a ``ForecastCorrection``. It doubles to five minutes after the first slow job."""

@@ -20,16 +20,16 @@ from typing import Any, Final
 
 from greedw_cli.console import print_stderr
 from greedw_daemon.runs.tracer_pipe import end_tracing
-from greedw_p2p.interception import interceptor, overlay_policy
-from greedw_p2p.interception.functions import IMPORT
-from greedw_p2p.interception.overlay import RestartOverlay
-from greedw_p2p.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
-from greedw_p2p.program_errors import format_names
+from greedw_p2p.compute.interception import interceptor, overlay_policy
+from greedw_p2p.compute.interception.functions import IMPORT
+from greedw_p2p.compute.interception.overlay import RestartOverlay
+from greedw_p2p.compute.interception.policy import FilePolicy, PathArgument, PolicyStage, Use
+from greedw_p2p.compute.program_errors import format_names
+from greedw_p2p.compute.shipping.bundle import Bundle
+from greedw_p2p.compute.shipping.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout
+from greedw_p2p.compute.shipping.file_selection import RESERVED_NAMES
+from greedw_p2p.compute.shipping.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.bundle import Bundle
-from greedw_p2p.shipping.file_layout import LAYOUT_FILE, METADATA_DIRECTORY, FileLayout
-from greedw_p2p.shipping.file_selection import RESERVED_NAMES
-from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 
 START_PREFIX: Final = ".greedw-start-"
 """Prefix of the temporary file that holds the state of a resumed script."""

@@ -13,10 +13,10 @@ from typing import Final, Self
 from greedw_cli.console import print_stderr
 from greedw_cli.scripts.notebooks.script_file import write_script
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.compute.notebook_cells import NOTEBOOK_SUFFIX
+from greedw_p2p.compute.program_errors import format_name, shell_word
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.limits import COMMAND_BYTES_MAX
-from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
-from greedw_p2p.program_errors import format_name, shell_word
 from greedw_p2p.sizes import format_limit
 
 _PYTHON: Final = re.compile(r"python(3(\.\d+)?)?")

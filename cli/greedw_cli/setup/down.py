@@ -21,8 +21,8 @@ from greedw_daemon.cleaning.whole_run_files import WholeRunFiles
 from greedw_daemon.cluster import state_dir as node_files
 from greedw_daemon.control import calls
 from greedw_daemon.control.status import DaemonStatus
-from greedw_p2p.node.status import NodeState
-from greedw_p2p.program_errors import format_names
+from greedw_p2p.cluster.node.status import NodeState
+from greedw_p2p.compute.program_errors import format_names
 
 _QUORUM_WAIT_S: Final = 5.0
 """A restarted daemon is no member until its readmission, which usually takes under two seconds."""

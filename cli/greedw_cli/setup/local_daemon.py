@@ -20,8 +20,8 @@ from greedw_daemon.control import calls
 from greedw_daemon.system.log_file import DAEMON_LOG
 from greedw_daemon.system.proc_files import stderr_of
 from greedw_daemon.worker.hosting.run_variables import KEEP_ALL, daemon_variables
+from greedw_p2p.cluster.node.status import NodeStatus
 from greedw_p2p.errors import DaemonError, Exit, StateDirInUseError
-from greedw_p2p.node.status import NodeStatus
 
 TOKEN_TTL_S: Final = 3600
 

@@ -36,9 +36,9 @@ from greedw_daemon.network.addresses import address_for_peers, missing_address, 
 from greedw_daemon.system.gpus import GPUS_VARIABLE, renumbered, visible_gpus
 from greedw_daemon.upgrading.installation import installed_build
 from greedw_daemon.worker.hosting.run_variables import daemon_variables
+from greedw_p2p.cluster.node.status import NodeState
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import NodeState
 
 _SIGNAL_EXIT: Final = 128
 """Base of the exit code for a process that a signal ended, as in a shell."""

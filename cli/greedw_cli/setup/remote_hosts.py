@@ -24,9 +24,9 @@ from greedw_cli.setup.ssh_connection import check_hosts as check_hosts
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.upgrading.installation import installed_build
+from greedw_p2p.cluster.invitation import parse_token
+from greedw_p2p.cluster.node.status import NodeState
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.invitation import parse_token
-from greedw_p2p.node.status import NodeState
 
 DAEMON_S: Final = 900.0
 """Timeout of ``greedw up`` and ``greedw down`` on a host, and the lifetime of its token. It exceeds

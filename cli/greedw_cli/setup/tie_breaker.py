@@ -18,8 +18,8 @@ from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control import calls
 from greedw_daemon.network.addresses import parse_listen
 from greedw_daemon.system.battery import has_battery
+from greedw_p2p.cluster.node.status import NodeStatus
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import NodeStatus
 
 _PAIR: Final = 2
 

@@ -65,9 +65,9 @@ from greedw_daemon.control.call import reply_json
 from greedw_daemon.network.addresses import is_loopback, parse_listen
 from greedw_daemon.system.battery import has_battery
 from greedw_daemon.system.interfaces import vpn_addresses
+from greedw_p2p.cluster.invitation import Invitation, extract_token
+from greedw_p2p.cluster.node.status import NodeState, NodeStatus
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.invitation import Invitation, extract_token
-from greedw_p2p.node.status import NodeState, NodeStatus
 
 TOKEN_USES: Final = 32
 """Number of machines that may join with the printed line."""

@@ -24,9 +24,9 @@ from greedw_daemon.network.addresses import is_loopback
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.system.cgroup_limits import processors
 from greedw_daemon.system.log_file import DAEMON_LOG
+from greedw_p2p.cluster.node.status import NodeStatus
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import NodeStatus
 
 LOST_S: Final = 60.0
 """Time after which a task gives up on its quorum, or on the first task."""

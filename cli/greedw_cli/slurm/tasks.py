@@ -28,9 +28,9 @@ from greedw_daemon.runs.directory import (
     RunDirectory,
 )
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.cluster.node.status import NodeStatus
+from greedw_p2p.compute.program_errors import shell_word
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
-from greedw_p2p.node.status import NodeStatus
-from greedw_p2p.program_errors import shell_word
 
 _MEMBERS_WAIT_S: Final = 60.0
 """Time for which the first task waits for the others. A later one joins the running job."""

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_cli.observation.tree_text import children_of, one_line
-from greedw_p2p.explain.link_load import NetworkPart
-from greedw_p2p.explain.responses import LimitStatus, LinkStatus, StripeStatus
+from greedw_p2p.plan.explain.link_load import NetworkPart
+from greedw_p2p.plan.explain.responses import LimitStatus, LinkStatus, StripeStatus
 
 LABELS_MAX: Final = 10
 """Maximum number of links for which bandwidth labels are drawn. More would be unreadable."""

@@ -11,11 +11,11 @@ from greedw_cli.jobs.run_text import current_ranks, is_work, queue_note, run_of_
 from greedw_cli.observation.status import HEALTHY, health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails, newest_job, unavailable_members
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.status import JobStage
 from greedw_p2p.description.kinds import PROGRAM, is_pagerank
 from greedw_p2p.description.mode import Reduction
-from greedw_p2p.explain.responses import BottleneckStatus
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import JobStage
+from greedw_p2p.plan.explain.responses import BottleneckStatus
 
 _TONES: Final = {
     "healthy": "good", "running": "good", "ready": "good", "finished": "good", "finishing": "good",

@@ -32,10 +32,10 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.diagnostic_calls import AuditJob, FindBottleneck
 from greedw_daemon.history.curves import JobCurves
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.node.status import JobStage, MemberStatus, ReportedEvent
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
-from greedw_p2p.explain.responses import BottleneckStatus
 from greedw_p2p.ids import NodeId
-from greedw_p2p.node.status import JobStage, MemberStatus, ReportedEvent
+from greedw_p2p.plan.explain.responses import BottleneckStatus
 
 _DISRUPTION_EVENTS: Final = frozenset(
     {"frozen", "job waits", "member removed", "peer left", "peer lost"}

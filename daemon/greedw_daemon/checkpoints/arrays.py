@@ -14,10 +14,10 @@ import safetensors.numpy
 import xxhash
 from safetensors import safe_open
 
+from greedw_p2p.compute.jobs.job import StateArray
+from greedw_p2p.compute.snapshot import Snapshot, encode_header
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import NO_STATE, StateDigest
-from greedw_p2p.jobs.job import StateArray
-from greedw_p2p.snapshot import Snapshot, encode_header
 
 # safetensors has incomplete type annotations.
 _save: Final = cast("Callable[[dict[str, Any]], bytes]", safetensors.numpy.save)

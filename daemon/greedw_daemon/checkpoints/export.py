@@ -14,10 +14,10 @@ from greedw_daemon.checkpoints.exported import DESCRIPTION_KEY, ModelDescription
 from greedw_daemon.checkpoints.pagerank_scores import ranking_of
 from greedw_daemon.checkpoints.store import StoredCheckpoint
 from greedw_p2p.atomic_files import replacing
+from greedw_p2p.compute.jobs.model_labels import ModelLabels
 from greedw_p2p.data.stored_text import Notes
 from greedw_p2p.description.kinds import is_pagerank
 from greedw_p2p.errors import CheckpointError
-from greedw_p2p.jobs.model_labels import ModelLabels
 from greedw_p2p.loading.registry import parameter_arrays, state_arrays
 
 # numpy's stub does not accept arbitrary keyword names for the arrays.

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 
 from greedw_daemon.checkpoints.arrays import open_safetensors
+from greedw_p2p.compute.jobs.model_labels import PADDING_WORD, UNKNOWN_WORD, ModelLabels
 from greedw_p2p.data.input_files import open_file, stored_size, too_large_error
 from greedw_p2p.data.language.tokens import _TOKEN as TOKEN  # pyright: ignore[reportPrivateUsage]
 from greedw_p2p.data.language.tokens import FIRST_WORD
@@ -27,7 +28,6 @@ from greedw_p2p.data.stored_text import expansion_error, memory_error
 from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, TEXT_CNN
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.jobs.model_labels import PADDING_WORD, UNKNOWN_WORD, ModelLabels
 from greedw_p2p.limits import ANY_EXPANSION_BYTES_MAX, EXPANSION_MAX, MODEL_BYTES_MAX
 from greedw_p2p.loading.registry import parameter_arrays
 

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system import proc_files
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
-from greedw_p2p.snapshot import Snapshot
 
 WRITE_BYTES: Final = 1 * MIB
 

@@ -11,6 +11,8 @@ from typing import Annotated, Final
 import msgspec
 
 from greedw_daemon.old_records import unpack_stored
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.compute.optim.schedule import peak_rate
 from greedw_p2p.data.input_files import read_regular
 from greedw_p2p.description.kinds import PROGRAM, is_pagerank
 from greedw_p2p.description.mode import Reduction
@@ -18,8 +20,6 @@ from greedw_p2p.description.optimizer_settings import OptimizerKind, OptimizerSe
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, MalformedMessageError
 from greedw_p2p.limits import MANIFEST_BYTES_MAX
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.optim.schedule import peak_rate
 from greedw_p2p.record import pack
 
 SCHEMA: Final = 1

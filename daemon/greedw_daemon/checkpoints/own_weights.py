@@ -3,7 +3,7 @@
 Such weights belong to no log entry, so they are not a checkpoint, and only the script's machine has
 them. Like a checkpoint, they stay until ``greedw clean`` removes them::
 
-    weights/<run>/state          a snapshot (``greedw_p2p.pytorch.export.live_weights``)
+    weights/<run>/state          a snapshot (``greedw_p2p.compute.pytorch.export.live_weights``)
                   description    an ``OwnWeights``, which is written last
 
 The state is not synced, because the script would wait for that. Its checksum shows any damage.
@@ -15,12 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.compute.snapshot import SnapshotContent, write_snapshot
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.errors import DaemonError, MalformedMessageError
 from greedw_p2p.ids import NO_STATE
 from greedw_p2p.record import Record, pack, unpack
-from greedw_p2p.snapshot import SnapshotContent, write_snapshot
 
 DIRECTORY: Final = "weights"
 _ROOM_FACTOR: Final = 2

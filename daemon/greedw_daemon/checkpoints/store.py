@@ -5,8 +5,8 @@ Each checkpoint is a directory::
     checkpoints/<job>/<entry>-<state digest>-<entry id>/state.safetensors
                                                         manifest.json
 
-The state file is the job's snapshot (``greedw_p2p.snapshot``), copied or hard-linked. Writing and
-verifying stream it; only ``load`` holds a state in memory.
+The state file is the job's snapshot (``greedw_p2p.compute.snapshot``), copied or hard-linked.
+Writing and verifying stream it; only ``load`` holds a state in memory.
 
 A checkpoint is staged in a sibling directory ``.new-...``. Its files are synced, the directory is
 renamed to its final name, and the parent is synced. Only then are older checkpoints removed. After
@@ -56,6 +56,14 @@ from greedw_daemon.checkpoints.manifest import (
     read_sequence_number,
 )
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.compute.jobs.job import StateArray
+from greedw_p2p.compute.jobs.model_labels import (
+    ModelLabels,
+    baseline_from_json,
+    decode_labels,
+)
+from greedw_p2p.compute.snapshot import Snapshot, encode_header
 from greedw_p2p.data.input_files import open_regular, read_regular
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.kinds import PROGRAM
@@ -63,16 +71,8 @@ from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import CheckpointError, JobError
 from greedw_p2p.ids import JobId, LineageId, StateDigest
-from greedw_p2p.jobs.job import StateArray
-from greedw_p2p.jobs.model_labels import (
-    ModelLabels,
-    baseline_from_json,
-    decode_labels,
-)
 from greedw_p2p.limits import CHECKPOINTS_KEPT, MANIFEST_BYTES_MAX
 from greedw_p2p.loading.registry import layout_of, state_arrays
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.snapshot import Snapshot, encode_header
 
 DIRECTORY: Final = "checkpoints"
 MANIFEST: Final = "manifest.json"

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.node.events import CheckpointEnded
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import EntryIndex, JobId
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.node.events import CheckpointEnded
-from greedw_p2p.snapshot import Snapshot
 
 RETRY_S: Final = 10.0
 """Delay before retrying a job's final checkpoint; disk space may have been freed by then."""

@@ -42,11 +42,11 @@ from greedw_daemon.store.entries import (
 from greedw_daemon.store.implied_pins import programs_by_job, unreleased_jobs
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.whole_runs.directories import sent_pin_owner
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.log.history import RunState
 
 CACHES: Final = "caches"
 SHARED: Final = "shared"

@@ -19,9 +19,9 @@ from greedw_daemon.whole_runs.directories import (
     read_sent_run,
 )
 from greedw_daemon.whole_runs.host.spare_files import unlisted_files
+from greedw_p2p.cluster.whole_runs.records import HostPhase
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase
 from greedw_p2p.errors import StateDirError
-from greedw_p2p.whole_runs.records import HostPhase
-from greedw_p2p.whole_runs.sent_run import SentPhase
 
 
 class WholeRunFiles:

@@ -2,11 +2,11 @@
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.cluster.state_dir import ClusterRecord, StateDir
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.node.context import Boot
 from greedw_p2p.config import Config, Member
 from greedw_p2p.ids import EntryIndex
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.node.context import Boot
 
 
 def newest_checkpoint(directory: StateDir) -> Checkpoint | None:

@@ -18,16 +18,16 @@ import msgspec
 from greedw_daemon.cluster.invite_status import InviteStatus, IssuedInvite
 from greedw_daemon.cluster.state_dir import TTL_S_MAX, Invite, StateDir
 from greedw_daemon.system.clock import boot_time_s
-from greedw_p2p.config import Address
-from greedw_p2p.errors import DaemonError
-from greedw_p2p.ids import ClusterId, NodeId
-from greedw_p2p.invitation import (
+from greedw_p2p.cluster.invitation import (
     SECRET_BYTES,
     TOKEN_ID_BYTES,
     Invitation,
     format_token,
     hash_of_secret,
 )
+from greedw_p2p.config import Address
+from greedw_p2p.errors import DaemonError
+from greedw_p2p.ids import ClusterId, NodeId
 from greedw_p2p.wire.messages import RefusalCode, Refused
 
 INVITES_MAX: Final = 64

@@ -15,9 +15,9 @@ from greedw_daemon.network.handshake import (
     TlsClosedError,
 )
 from greedw_daemon.network.service_detection import ServiceKind, detect_service
+from greedw_p2p.cluster.invitation import Invitation, compute_proof, hash_of_secret, parse_token
 from greedw_p2p.config import Address, Member
 from greedw_p2p.errors import DaemonError, Exit, PeerError, TokenError, TokenVersionError
-from greedw_p2p.invitation import Invitation, compute_proof, hash_of_secret, parse_token
 from greedw_p2p.wire.codec import JOIN_ANSWER_LIMITS, decode
 from greedw_p2p.wire.messages import (
     PROTOCOL_VERSION,

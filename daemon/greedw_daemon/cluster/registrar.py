@@ -9,10 +9,10 @@ from greedw_daemon.cluster.invites import InviteStore
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.network.handshake import HandshakeStream
+from greedw_p2p.cluster.invitation import compute_proof
+from greedw_p2p.cluster.node.effects import Severity
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.ids import ClusterId
-from greedw_p2p.invitation import compute_proof
-from greedw_p2p.node.effects import Severity
 from greedw_p2p.wire.codec import decode
 from greedw_p2p.wire.messages import (
     Credentials,

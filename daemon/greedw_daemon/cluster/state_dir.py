@@ -61,6 +61,9 @@ from greedw_daemon.old_records import unpack_stored
 from greedw_daemon.security.contexts import AUTHORITY as AUTHORITY
 from greedw_daemon.security.contexts import CERTIFICATE as CERTIFICATE
 from greedw_daemon.security.contexts import NODE_KEY as NODE_KEY
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.log.history import JobHistory
+from greedw_p2p.compute.program_errors import shell_word
 from greedw_p2p.config import Member, Name
 from greedw_p2p.errors import MalformedMessageError, StateDirError
 from greedw_p2p.ids import (
@@ -71,9 +74,6 @@ from greedw_p2p.ids import (
     NodeIdField,
 )
 from greedw_p2p.limits import NAME_CHARS_MAX
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.log.history import JobHistory
-from greedw_p2p.program_errors import shell_word
 from greedw_p2p.record import DIGEST_BYTES, Record, RecordT, pack
 from greedw_p2p.wire.messages import Credentials
 

@@ -15,9 +15,9 @@ from greedw_daemon.configuration.program_permission import ProgramPolicy
 from greedw_daemon.control.call import Call, EmptyReply
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.upgrading.readiness import UpgradeStatus
+from greedw_p2p.cluster.node.status import JobStatus, ReportedEvent, TopologyStatus
 from greedw_p2p.description.spec import STEPS_MAX
 from greedw_p2p.ids import ClusterId, Counter, JobId, JobIdField, NodeId
-from greedw_p2p.node.status import JobStatus, ReportedEvent, TopologyStatus
 
 # -- the daemon ------------------------------------------------------------------------------------
 

@@ -8,9 +8,9 @@ import msgspec
 from greedw_daemon.control.call import Call
 from greedw_daemon.network.link_check import PeerLink
 from greedw_daemon.network.tracing import ROUNDS_MAX, NodeTrace
-from greedw_p2p.explain.responses import BottleneckStatus, ExplanationStatus, ForecastStatus
-from greedw_p2p.log.audit_report import AuditReport
-from greedw_p2p.node.stats.measurements import RoundMeasurement
+from greedw_p2p.cluster.log.audit_report import AuditReport
+from greedw_p2p.cluster.node.stats.measurements import RoundMeasurement
+from greedw_p2p.plan.explain.responses import BottleneckStatus, ExplanationStatus, ForecastStatus
 
 
 class ExplainPlan(Call[ExplanationStatus], frozen=True):

@@ -22,9 +22,9 @@ from greedw_daemon.jobs.pending.records import (
 )
 from greedw_daemon.jobs.replies import ResumeReply, SubmissionReply
 from greedw_daemon.jobs.resumption import ResumeRequest
+from greedw_p2p.compute.shipping.bundle import PACKED_BYTES_MAX
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import Counter, JobId, JobIdField
-from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX
 
 _RequestT_co = TypeVar("_RequestT_co", bound=msgspec.Struct, covariant=True)
 

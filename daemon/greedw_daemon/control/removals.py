@@ -5,10 +5,10 @@ import asyncio
 from greedw_daemon.network.exclusions import EVICTED, Evictor
 from greedw_daemon.network.identity_alarm import IdentityAlarm
 from greedw_daemon.pending_requests import Requests
+from greedw_p2p.cluster.node import events
+from greedw_p2p.cluster.node.core import Node
+from greedw_p2p.cluster.node.effects import Stopped
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node import events
-from greedw_p2p.node.core import Node
-from greedw_p2p.node.effects import Stopped
 
 
 class Removals:

@@ -4,7 +4,7 @@ import msgspec
 
 from greedw_daemon.history.totals import RoundTotals
 from greedw_daemon.runs.status import GpuStatus, RunStatus
-from greedw_p2p.node.status import NodeStatus
+from greedw_p2p.cluster.node.status import NodeStatus
 from greedw_p2p.plan.costs.snapshots import transfer_allowance_us
 
 

@@ -7,9 +7,9 @@ import msgspec
 
 from greedw_daemon.control.call import Call, EmptyReply
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.whole_runs.records import HostDevice, Submission
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice
 from greedw_p2p.ids import Counter, JobId, JobIdField, NodeId
-from greedw_p2p.whole_runs.records import HostDevice, Submission
-from greedw_p2p.whole_runs.sent_run import HostChoice
 
 ANY_HOST: Final = "any"
 

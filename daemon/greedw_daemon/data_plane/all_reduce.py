@@ -23,13 +23,13 @@ from greedw_daemon.data_plane.stripe import StripeMemory, StripeReduce
 from greedw_daemon.data_plane.traced import TracedStripe
 from greedw_daemon.events.spans import SpanRecorder
 from greedw_daemon.system.clock import monotonic_us
+from greedw_p2p.cluster.node.events import AttemptFinished
 from greedw_p2p.errors import MalformedMessageError, PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.node.events import AttemptFinished
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.reduction.content import ContentHash
 from greedw_p2p.reduction.parts import Contribution, MetricSums, SumMetadata
-from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import BulkMessage, StreamOpen
 
 

@@ -8,9 +8,9 @@ from greedw_daemon.data_plane.attempt_spec import AttemptSpec, ChunkHeads, Strip
 from greedw_p2p.errors import ViewMismatchError
 from greedw_p2p.ids import ContentDigest, NodeId, short
 from greedw_p2p.links.cell import LinkCell
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.record import pack
 from greedw_p2p.reduction.parts import MetricSums, SumMetadata
-from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import KIND_OF, encode
 from greedw_p2p.wire.messages import PartChunk, PartSummary, ResultChunk, ResultSummary, StreamOpen
 

@@ -49,14 +49,14 @@ from greedw_daemon.events.spans import SpanRecorder
 from greedw_daemon.system.clock import boot_time_s, monotonic_us
 from greedw_daemon.system.failures import run_isolated
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.cluster.node.events import AttemptAborted, AttemptFinished
+from greedw_p2p.cluster.node.peers.probing import STALL_THRESHOLD_US
 from greedw_p2p.errors import ContributionError, PeerError, ViewMismatchError
 from greedw_p2p.ids import Ballot, EntryIndex, LineageId, MemberId, NodeId
 from greedw_p2p.limits import TICK_US
 from greedw_p2p.links.cell import LinkCell
-from greedw_p2p.node.events import AttemptAborted, AttemptFinished
-from greedw_p2p.node.peers.probing import STALL_THRESHOLD_US
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.reduction.parts import Contribution, MetricSums
-from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.codec import BULK_TYPES, decode
 from greedw_p2p.wire.messages import BulkMessage, StreamOpen
 

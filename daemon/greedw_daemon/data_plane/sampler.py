@@ -11,9 +11,9 @@ from typing import Final, NamedTuple, Protocol
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.failures import run_isolated
 from greedw_daemon.system.tcp_info import TcpInfo
+from greedw_p2p.cluster.node.events import TrafficSeen
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.flows import ConnectionReading, FlowMeter, SeriesMeter
-from greedw_p2p.node.events import TrafficSeen
 
 SAMPLE_INTERVAL_S: Final = 0.02
 

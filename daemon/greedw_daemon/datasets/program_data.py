@@ -44,11 +44,11 @@ from greedw_daemon.store.packs import (
 from greedw_daemon.store.split_packs import SplitPack
 from greedw_daemon.store.working_copy import ContentVerifier, WorkingCopy, is_intact
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.compute.shipping.manifest import DataManifest, DataStream, FileContent, Ranges
 from greedw_p2p.errors import DataSetError, MalformedMessageError, PeerError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.record import digest, pack
-from greedw_p2p.shipping.manifest import DataManifest, DataStream, FileContent, Ranges
 
 PACK_CONTENTS_MAX: Final = 16_384
 """Bounds the directory of a split pack."""

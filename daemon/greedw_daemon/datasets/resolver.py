@@ -4,8 +4,8 @@ Rules:
 
 - A job uses the data at the submitted path if the digest matches. Otherwise it uses a stored copy
   or downloads one from another member. The worker verifies the digest on every read.
-- The state machine (``greedw_p2p.node.scheduling.job_data``) selects the source and schedules
-  retries.
+- The state machine (``greedw_p2p.cluster.node.scheduling.job_data``) selects the source and
+  schedules retries.
 - A copy with the wrong digest is deleted, and its source is not asked again.
 - A program gets a working copy of its data files, which is made from the store. Only the files
   that the store lacks are uploaded by the submitting command, or downloaded.
@@ -40,11 +40,15 @@ from greedw_daemon.store.server import ExternalFile, file_key
 from greedw_daemon.store.working_copy import remove_unfinished_files
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
-from greedw_p2p.data.paths import path_text
-from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import DataSetError, PeerError
-from greedw_p2p.ids import ContentDigest, JobId, NodeId
-from greedw_p2p.jobs.data_files import (
+from greedw_p2p.cluster.node.effects import FetchData
+from greedw_p2p.cluster.node.events import (
+    DataMissing,
+    DataNotFetched,
+    DataProgress,
+    DataWaitEnded,
+    Event,
+)
+from greedw_p2p.compute.jobs.data_files import (
     LISTING_BYTES,
     SINGLE_FILE_NAME,
     DataFile,
@@ -54,16 +58,12 @@ from greedw_p2p.jobs.data_files import (
     pack_listing,
     unpack_listing,
 )
-from greedw_p2p.jobs.job import DataSetInfo, check_data
-from greedw_p2p.node.effects import FetchData
-from greedw_p2p.node.events import (
-    DataMissing,
-    DataNotFetched,
-    DataProgress,
-    DataWaitEnded,
-    Event,
-)
-from greedw_p2p.shipping.manifest import Ranges
+from greedw_p2p.compute.jobs.job import DataSetInfo, check_data
+from greedw_p2p.compute.shipping.manifest import Ranges
+from greedw_p2p.data.paths import path_text
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.errors import DataSetError, PeerError
+from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.sizes import format_size
 
 UPLOAD_IDLE_US: Final = 600_000_000

@@ -20,9 +20,9 @@ from typing import Final, Self
 import xxhash
 
 from greedw_daemon.emulation.token_bucket import SECOND_NS, TokenBucket
+from greedw_p2p.compute.jobs.cost import JobCost
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.jobs.cost import JobCost
 from greedw_p2p.limits import KIB
 
 VARIABLE: Final = "GREEDW_LAB"

@@ -15,7 +15,7 @@ import time
 from typing import Final
 
 from greedw_daemon.emulation.conditions import LabNodeContext, job_hash
-from greedw_p2p.jobs.cost import JobCost
+from greedw_p2p.compute.jobs.cost import JobCost
 
 SLEEP_NS_MIN: Final = 500_000
 """Shorter sleeps are accumulated, because each sleep overshoots by about 60 us."""

@@ -8,13 +8,13 @@ from typing import Final
 
 from greedw_daemon.emulation.conditions import LabNodeContext
 from greedw_daemon.emulation.cpu_slowdown import CpuSlowdown
+from greedw_p2p.compute.jobs.cost import JobCost
+from greedw_p2p.compute.jobs.job import Gradient
+from greedw_p2p.compute.jobs.replica import Replica
+from greedw_p2p.compute.snapshot import OnPiece, Snapshot, SnapshotContent
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.reduction.parts import HeldOutLoss, MetricSums
-from greedw_p2p.snapshot import OnPiece, Snapshot, SnapshotContent
 
 EVALUATION_BATCH_SIZE: Final = 64
 """Number of held-out samples evaluated between two sleeps.
@@ -37,7 +37,7 @@ def with_slowdown(
 
 
 class SlowReplica:
-    """A slowed-down wrapper that implements :class:`greedw_p2p.jobs.replica.Replica`.
+    """A slowed-down wrapper that implements :class:`greedw_p2p.compute.jobs.replica.Replica`.
 
     Only computing, applying and evaluating are slowed down, so that a lab starts quickly.
     """

@@ -18,7 +18,7 @@ from typing import Final
 from greedw_daemon.events.event_file import EventFile, Field, RecordedEvent
 from greedw_daemon.system.clock import boot_time_s
 from greedw_daemon.system.log_setup import get_logger
-from greedw_p2p.node.effects import Severity
+from greedw_p2p.cluster.node.effects import Severity
 
 EVENTS_KEPT: Final = 10_000
 """Number of recent events that are retained: a few MB, or days for a typical cluster."""

@@ -19,8 +19,8 @@ from greedw_daemon.harness.lab_profile import validate_conditions
 from greedw_daemon.harness.local_daemons import LocalDaemons
 from greedw_daemon.harness.process import DaemonProcess
 from greedw_daemon.jobs.job_request import JobRequest
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import JobStage, JobStatus
 
 MEMBERS_TIMEOUT_S: Final = 30.0
 JOB_TIMEOUT_S: Final = 300.0

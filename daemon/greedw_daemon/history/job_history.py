@@ -17,12 +17,8 @@ from greedw_daemon.history.job_timer import JobTimer, timing_of
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
-from greedw_p2p.description.progress import JobPhase, JobState
-from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.errors import DaemonError, StateDirError
-from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.audit_report import AuditReport, audit
-from greedw_p2p.log.history import (
+from greedw_p2p.cluster.log.audit_report import AuditReport, audit
+from greedw_p2p.cluster.log.history import (
     JOB_HISTORY_MAX,
     DataSummary,
     JobEnd,
@@ -32,9 +28,13 @@ from greedw_p2p.log.history import (
     RunSummary,
     unwitnessed_after,
 )
-from greedw_p2p.node.reporting.report import job_status
-from greedw_p2p.node.status import JobStage, JobStatus, JobTiming
-from greedw_p2p.shipping.secret_values import masked_command
+from greedw_p2p.cluster.node.reporting.report import job_status
+from greedw_p2p.cluster.node.status import JobStage, JobStatus, JobTiming
+from greedw_p2p.compute.shipping.secret_values import masked_command
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.errors import DaemonError, StateDirError
+from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate
 
 log = get_logger()

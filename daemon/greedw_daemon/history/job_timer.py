@@ -13,17 +13,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from greedw_daemon.history.time_budget import BudgetCounter
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
+from greedw_p2p.cluster.log.history import JobTimes
+from greedw_p2p.cluster.node.status import JobTiming, TimeBudget
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.program_settings import Regrouping
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.history import JobTimes
-from greedw_p2p.node.status import JobTiming, TimeBudget
 from greedw_p2p.plan.mode import is_faster, trains_solo
 from greedw_p2p.plan.shares.speeds import fold_speeds
-from greedw_p2p.view import Speed, View
+from greedw_p2p.plan.view import Speed, View
 
 FORWARD_FRACTION: Final = 1 / 3
 """Assumed time of an evaluated sample relative to a trained one, until an entry has measured it."""

@@ -25,14 +25,14 @@ from greedw_daemon.history.curves import SUFFIX as SUFFIX
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.messages import SoloJobFinished
+from greedw_p2p.cluster.log.entry import Entry, EntryKind, unpack_floats
+from greedw_p2p.compute.optim.schedule import learning_rate_of
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.progress import JobState, named_metrics
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.disk_limit import require_room
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import MIB
-from greedw_p2p.log.entry import Entry, EntryKind, unpack_floats
-from greedw_p2p.optim.schedule import learning_rate_of
 from greedw_p2p.plan.costs.snapshots import snapshot_interval_us
 from greedw_p2p.plan.followers import SEGMENT_US_MAX
 from greedw_p2p.reduction.parts import Evaluation

@@ -19,9 +19,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import astuple
 
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
+from greedw_p2p.cluster.log.history import TimeParts
 from greedw_p2p.description.progress import JobPhase, JobState
-from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.history import TimeParts
 
 USUAL_ROUNDS: Final = 64
 """The usual round is the median of this many recent ones with the same number of participants."""

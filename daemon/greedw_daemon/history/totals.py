@@ -8,11 +8,11 @@ from typing import Final, Self
 import msgspec
 from msgspec.structs import replace
 
+from greedw_p2p.cluster.log.entry import Entry, unpack_floats
 from greedw_p2p.description.kinds import is_benchmark, is_pagerank
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.entry import Entry, unpack_floats
-from greedw_p2p.view import RoundReport
+from greedw_p2p.plan.view import RoundReport
 
 TIME_WINDOW_ROUNDS: Final = 32
 """Number of rounds in the time breakdown. A briefly busy machine can distort a single round."""

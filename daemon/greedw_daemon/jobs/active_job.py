@@ -1,9 +1,9 @@
 """An active job on this node: the I/O driver of the job's executor state machine.
 
 Commands from the node and reports from the worker and the data plane are passed to the state
-machine (``greedw_p2p.executor``), which refers to memory regions only by number. This module
-performs its effects, and owns the worker, the snapshots and the transfers. ``job_loader.py`` has
-the steps that lead to the first round.
+machine (``greedw_p2p.cluster.executor``), which refers to memory regions only by number. This
+module performs its effects, and owns the worker, the snapshots and the transfers. ``job_loader.py``
+has the steps that lead to the first round.
 """
 
 import asyncio
@@ -34,17 +34,13 @@ from greedw_daemon.programs.output_buffer import OutputBuffer
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.messages import KeptStepReached, SoloJobFinished
-from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.diagnosis import Diagnosis
-from greedw_p2p.errors import DataSetError, PeerError, WorkerError, with_hint
-from greedw_p2p.executor import events as ev
-from greedw_p2p.executor.job_executor import JobExecutor, WorkerState
-from greedw_p2p.executor.reports import Report, ShareTimed, StageReached
-from greedw_p2p.executor.requests import Request
-from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, StateDigest
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import ApplyResult, BeginAttempt, InstallState
-from greedw_p2p.node.events import (
+from greedw_p2p.cluster.executor import events as ev
+from greedw_p2p.cluster.executor.job_executor import JobExecutor, WorkerState
+from greedw_p2p.cluster.executor.reports import Report, ShareTimed, StageReached
+from greedw_p2p.cluster.executor.requests import Request
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.node.effects import ApplyResult, BeginAttempt, InstallState
+from greedw_p2p.cluster.node.events import (
     AttemptFinished,
     JobLoaded,
     ResultFetched,
@@ -57,8 +53,12 @@ from greedw_p2p.node.events import (
     WorkerLost,
     WorkerTimed,
 )
+from greedw_p2p.compute.snapshot import Snapshot
+from greedw_p2p.description.spec import JobSpec
+from greedw_p2p.diagnosis import Diagnosis
+from greedw_p2p.errors import DataSetError, PeerError, WorkerError, with_hint
+from greedw_p2p.ids import NO_STATE, ContentDigest, JobId, MemberId, StateDigest
 from greedw_p2p.reduction.content import block_digest, blocks_of, combine_digests
-from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import SoloLosses, StealingMessage
 
 WORKER_LOST_REASON = "the worker of this node was lost"

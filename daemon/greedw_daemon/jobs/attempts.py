@@ -8,16 +8,16 @@ from msgspec.structs import replace
 from greedw_daemon.data_plane.attempt_spec import AttemptSpec, StripeSpec
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.worker.calibration import FixedCost
+from greedw_p2p.cluster.executor.events import AddOwnMetrics, SegmentEnded
+from greedw_p2p.cluster.executor.shares import ShareMetrics
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.node.effects import BeginAttempt
+from greedw_p2p.cluster.node.events import AttemptFinished
 from greedw_p2p.description.round_traffic import has_sparse_chunks
-from greedw_p2p.executor.events import AddOwnMetrics, SegmentEnded
-from greedw_p2p.executor.shares import ShareMetrics
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import BeginAttempt
-from greedw_p2p.node.events import AttemptFinished
+from greedw_p2p.plan.view import RoundReport, Stripe
 from greedw_p2p.reduction.layout import BucketLayout
 from greedw_p2p.reduction.parts import Contribution, UnitRun
-from greedw_p2p.view import RoundReport, Stripe
 
 NO_BUCKETS: Final = BucketLayout(())
 """Empty gradient layout for evaluations, which reduce only their metrics."""

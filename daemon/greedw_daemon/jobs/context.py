@@ -14,10 +14,10 @@ from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system.throttle import CpuThrottle
 from greedw_daemon.worker.messages import DeviceLost
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_p2p.device_access.owner import DeviceOwner
+from greedw_p2p.cluster.device_access.owner import DeviceOwner
+from greedw_p2p.cluster.node.events import Event
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.ids import JobId, MemberId, NodeId, StateDigest
-from greedw_p2p.node.events import Event
-from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, SoloLosses, StealingMessage
 
 

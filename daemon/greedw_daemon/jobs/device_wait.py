@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from greedw_p2p.device_access.owner import DeviceOwner
+from greedw_p2p.cluster.device_access.owner import DeviceOwner
 from greedw_p2p.ids import JobId
 
 _POLL_S: Final = 0.5

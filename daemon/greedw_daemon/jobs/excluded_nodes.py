@@ -4,11 +4,11 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
+from greedw_p2p.cluster.node.scheduling.exclusions import exclusion_error
+from greedw_p2p.cluster.node.status import MemberStatus
 from greedw_p2p.config import Config
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import NodeId
-from greedw_p2p.node.scheduling.exclusions import exclusion_error
-from greedw_p2p.node.status import MemberStatus
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{32}")
 

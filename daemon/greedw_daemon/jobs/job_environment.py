@@ -31,13 +31,13 @@ from greedw_daemon.programs.environments.interpreters import interpreter_problem
 from greedw_daemon.programs.files import ENVIRONMENT_LINK
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.upgrading.installation import installation_of_process
+from greedw_p2p.cluster.node.events import InstallProgress
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.compute.shipping.packages import replace_install_commands
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import Cause, DataSetError, with_hint
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.events import InstallProgress
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.shipping.packages import replace_install_commands
 
 _PACKAGE_CAUSES: Final = (Cause.MISSING_PACKAGES, Cause.MISSING_MODULE)
 

@@ -15,18 +15,18 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.host import Worker
 from greedw_daemon.worker.messages import Preload
+from greedw_p2p.cluster.executor import events as ev
+from greedw_p2p.cluster.node.effects import LoadJob
+from greedw_p2p.cluster.node.scheduling.installations import LoadingStep
+from greedw_p2p.compute.jobs.job import DataOptions, DataSetInfo
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import DataSetError, PeerError, WorkerError
-from greedw_p2p.executor import events as ev
 from greedw_p2p.ids import NO_STATE, NodeId, StateDigest
-from greedw_p2p.jobs.job import DataOptions, DataSetInfo
-from greedw_p2p.node.effects import LoadJob
-from greedw_p2p.node.scheduling.installations import LoadingStep
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected
 
 log = get_logger()

@@ -11,6 +11,7 @@ from greedw_daemon.jobs.local_sgd_request import (
     check_local_sgd_supported,
     check_round_size,
 )
+from greedw_p2p.compute.jobs.job import DataSetInfo, GraphOptions
 from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.description.kinds import (
     ADAM_LEARNING_RATE,
@@ -62,7 +63,6 @@ from greedw_p2p.description.tasks import (
 from greedw_p2p.description.text_settings import TextSettings, TextUse
 from greedw_p2p.errors import DaemonError, Exit, JobError
 from greedw_p2p.ids import NO_CONTENT, ContentDigest, JobId, JobIdField, NodeId, NodeIdField
-from greedw_p2p.jobs.job import DataSetInfo, GraphOptions
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 
 Fields = tuple[str, ...]

@@ -2,7 +2,7 @@
 
 A program's optimizer may round differently on each device. One member then publishes its parameters
 after each round, and the members whose rounding differs fetch them
-(``greedw_p2p.node.consensus.parameter_repair``).
+(``greedw_p2p.cluster.node.consensus.parameter_repair``).
 """
 
 import asyncio
@@ -12,11 +12,11 @@ from typing import Final
 
 from greedw_daemon.jobs.snapshots import SnapshotCache, SnapshotFuture, completed
 from greedw_daemon.network.content import Pending
-from greedw_p2p.executor.reports import Applied, Report
-from greedw_p2p.executor.requests import Adopt, Apply, Request
+from greedw_p2p.cluster.executor.reports import Applied, Report
+from greedw_p2p.cluster.executor.requests import Adopt, Apply, Request
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.plan.costs.snapshots import disk_allowance_us
-from greedw_p2p.snapshot import Snapshot
 
 SAVE_SILENCE_S: Final = 30.0
 """Time without a worker report after which a stopping job fails its snapshot requests. A worker

@@ -27,6 +27,30 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.resources import has_spare_core
+from greedw_p2p.cluster.executor.events import TimePassed
+from greedw_p2p.cluster.log.history import JOB_HISTORY_MAX
+from greedw_p2p.cluster.node.effects import (
+    ApplyResult,
+    BeginAttempt,
+    CommitResult,
+    EndSegment,
+    FetchResult,
+    InstallState,
+    LoadJob,
+    StoreJob,
+    TimeWorker,
+)
+from greedw_p2p.cluster.node.events import (
+    AttemptFinished,
+    JobMayLoad,
+    JobRefused,
+    ResultNotFetched,
+    StateInstalled,
+    StateNotInstalled,
+    WorkerFailed,
+)
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.description.kinds import ALLREDUCE, PROGRAM
 from greedw_p2p.description.program_settings import ProgramOptions
@@ -41,33 +65,9 @@ from greedw_p2p.errors import (
     PeerError,
     WorkerError,
 )
-from greedw_p2p.executor.events import TimePassed
 from greedw_p2p.ids import ContentDigest, EntryId, JobId, MemberId, NodeId, StateDigest
 from greedw_p2p.loading.registry import with_sizes
-from greedw_p2p.log.history import JOB_HISTORY_MAX
-from greedw_p2p.node.effects import (
-    ApplyResult,
-    BeginAttempt,
-    CommitResult,
-    EndSegment,
-    FetchResult,
-    InstallState,
-    LoadJob,
-    StoreJob,
-    TimeWorker,
-)
-from greedw_p2p.node.events import (
-    AttemptFinished,
-    JobMayLoad,
-    JobRefused,
-    ResultNotFetched,
-    StateInstalled,
-    StateNotInstalled,
-    WorkerFailed,
-)
-from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import JobExpected, ScriptImports, StealingMessage
 
 ACTIVE_JOBS_MAX: Final = 4

@@ -2,16 +2,16 @@
 
 from greedw_daemon.events.spans import SpanKind, SpanRecorder
 from greedw_daemon.system.clock import monotonic_us
-from greedw_p2p.executor.reports import (
+from greedw_p2p.cluster.executor.reports import (
     BucketReady,
     Computed,
     Report,
     SegmentTrained,
 )
-from greedw_p2p.executor.requests import Apply, Request
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node.effects import BeginAttempt, FetchResult
-from greedw_p2p.node.events import AttemptFinished
+from greedw_p2p.cluster.executor.requests import Apply, Request
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.node.effects import BeginAttempt, FetchResult
+from greedw_p2p.cluster.node.events import AttemptFinished
 
 
 class JobTracer:

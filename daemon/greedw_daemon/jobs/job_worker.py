@@ -11,10 +11,10 @@ from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.worker.hosting.host import Worker, WorkerListener
 from greedw_daemon.worker.hosting.job_memory import JobMemory
 from greedw_daemon.worker.messages import DeviceLost, Preload
+from greedw_p2p.cluster.log.hand_over import round_time
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, StateDigest
-from greedw_p2p.log.hand_over import round_time
 from greedw_p2p.plan.mode_records import StepTime
 
 log = get_logger()

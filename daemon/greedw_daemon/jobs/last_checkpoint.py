@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from greedw_daemon.jobs.provisional_results import POLL_INTERVAL_S, ProvisionalResults
 from greedw_daemon.system.clock import monotonic_us
+from greedw_p2p.cluster.node.core import Node
+from greedw_p2p.cluster.node.state_sync.final_state import SaveStatus
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
 from greedw_p2p.errors import NO_ROOM_HINT, DaemonError, Exit
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.core import Node
-from greedw_p2p.node.state_sync.final_state import SaveStatus
-from greedw_p2p.node.status import JobStage, JobStatus
 
 SAVE_TIMEOUT_S: Final = 55.0
 """Timeout of a wait for the last checkpoint. The time to transfer a large state is added."""

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from typing import Final
 
 from greedw_daemon.jobs.job_environment import JobEnvironment
-from greedw_p2p.executor.reports import Stage
+from greedw_p2p.cluster.executor.reports import Stage
+from greedw_p2p.cluster.node.events import InstallProgress
+from greedw_p2p.cluster.node.scheduling.installations import DEVICE_WAIT, INSTALLING, LoadingStep
+from greedw_p2p.cluster.node.scheduling.job_data import REPORT_INTERVAL_US
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.events import InstallProgress
-from greedw_p2p.node.scheduling.installations import DEVICE_WAIT, INSTALLING, LoadingStep
-from greedw_p2p.node.scheduling.job_data import REPORT_INTERVAL_US
 
 _STEPS: Final = {
     Stage.IMPORTING: LoadingStep.IMPORTING,

@@ -5,10 +5,10 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.cluster.log.job_mode import local_sgd_obstacle
 from greedw_p2p.description.mode import Reduction
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NodeId
-from greedw_p2p.log.job_mode import local_sgd_obstacle
 from greedw_p2p.plan.mode_records import ChosenMode, ModeName
 
 RECOMMENDED_SPEEDUP_MIN: Final = 1.2

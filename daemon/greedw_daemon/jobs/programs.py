@@ -31,13 +31,13 @@ from greedw_daemon.store.entries import (
     program_entry,
 )
 from greedw_daemon.store.file_store import FileStore
+from greedw_p2p.cluster.whole_runs.records import AttemptId, StoredBytes
+from greedw_p2p.compute.shipping.bundle import PACKED_BYTES_MAX, digest_of
+from greedw_p2p.compute.shipping.manifest import Ranges
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.record import DIGEST_BYTES
-from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX, digest_of
-from greedw_p2p.shipping.manifest import Ranges
-from greedw_p2p.whole_runs.records import AttemptId, StoredBytes
 from greedw_p2p.wire.messages import JobExpected
 
 PARTIAL_UPLOADS_MAX: Final = 64

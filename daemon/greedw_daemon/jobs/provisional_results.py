@@ -30,19 +30,19 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.messages import KeptStepReached, PassKeptStep, SoloJobFinished
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.history import JobRecord
+from greedw_p2p.cluster.node.core import Node
+from greedw_p2p.cluster.node.effects import Severity
+from greedw_p2p.cluster.node.events import KeptStepPassed
+from greedw_p2p.cluster.node.reporting.report import job_status
+from greedw_p2p.cluster.node.status import JobStage, JobStatus
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError, DaemonError
 from greedw_p2p.ids import JobId, StateDigest
 from greedw_p2p.limits import STATE_TRANSFER_TIMEOUT_S
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.history import JobRecord
-from greedw_p2p.node.core import Node
-from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.events import KeptStepPassed
-from greedw_p2p.node.reporting.report import job_status
-from greedw_p2p.node.status import JobStage, JobStatus
 from greedw_p2p.plan.followers import quorum_transfer_us
-from greedw_p2p.snapshot import Snapshot
 
 POLL_INTERVAL_S: Final = 0.05
 _SLOW_TRANSFER_US: Final = 1_000_000

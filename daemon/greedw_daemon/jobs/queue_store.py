@@ -25,15 +25,15 @@ from greedw_daemon.store.entries import (
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.snapshot_files import open_snapshot
+from greedw_p2p.cluster.log.job_queue import QueuedJob
+from greedw_p2p.cluster.node.effects import StoreJob
+from greedw_p2p.cluster.node.events import JobStored
+from greedw_p2p.compute.jobs.data_files import has_transferable_data
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import CheckpointError, DataSetError, PeerError, WorkerError
 from greedw_p2p.ids import JobId, NodeId, StateDigest
-from greedw_p2p.jobs.data_files import has_transferable_data
-from greedw_p2p.log.job_queue import QueuedJob
-from greedw_p2p.node.effects import StoreJob
-from greedw_p2p.node.events import JobStored
-from greedw_p2p.snapshot import Snapshot
 
 
 class QueueStore:

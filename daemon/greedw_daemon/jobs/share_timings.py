@@ -4,11 +4,11 @@ from typing import Final
 
 from greedw_daemon.worker.calibration import FixedCost
 from greedw_daemon.worker.hosting.host import Worker
-from greedw_p2p.executor.reports import ShareTimed
+from greedw_p2p.cluster.executor.reports import ShareTimed
+from greedw_p2p.cluster.log.hand_over import scaled_time
 from greedw_p2p.ids import NodeId
-from greedw_p2p.log.hand_over import scaled_time
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.view import RoundReport
+from greedw_p2p.plan.view import RoundReport
 
 SPEEDUP_MIN: Final = 1.5
 

@@ -20,9 +20,9 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.snapshot_files import SnapshotFile, store_snapshot
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import NO_STATE, NodeId, StateDigest
-from greedw_p2p.snapshot import Snapshot
 
 log = get_logger()
 

@@ -15,7 +15,7 @@ from greedw_daemon.worker.shared_memory import (
     ControlField,
     units_left,
 )
-from greedw_p2p.node.scheduling.stealing import ShareProgress
+from greedw_p2p.cluster.node.scheduling.stealing import ShareProgress
 from greedw_p2p.reduction.parts import UnitRun
 
 LOCK_TRIES: Final = 200
@@ -27,7 +27,7 @@ failure aborts the whole attempt."""
 
 
 class SharedMemoryShare:
-    """Implementation of ``greedw_p2p.node.scheduling.stealing.StealableShare`` for one computation.
+    """The ``StealableShare`` of ``cluster/node/scheduling/stealing.py`` for one computation.
 
     ``runs`` holds the share's current ranges of work units, relative to the round's first unit.
     """

@@ -8,14 +8,14 @@ from greedw_daemon.jobs.stealable_share import SharedMemoryShare
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.worker.hosting.job_memory import JobMemory
-from greedw_p2p.executor.events import OfferShare
-from greedw_p2p.ids import MemberId
-from greedw_p2p.node.scheduling.stealing import (
+from greedw_p2p.cluster.executor.events import OfferShare
+from greedw_p2p.cluster.node.scheduling.stealing import (
     AbortStealingAttempt,
     Action,
     SendStealingMessage,
     WorkStealing,
 )
+from greedw_p2p.ids import MemberId
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.wire.messages import StealGrant, StealingMessage
 

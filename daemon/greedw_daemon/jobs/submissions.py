@@ -44,6 +44,16 @@ from greedw_daemon.runs.continuation import find_continuation
 from greedw_daemon.runs.registry import RunRegistry
 from greedw_daemon.runs.script_results import ScriptResults
 from greedw_daemon.system.clock import monotonic_us
+from greedw_p2p.cluster.log.history import UNCOUNTED_STEPS, RunState
+from greedw_p2p.cluster.log.job_mode import with_mode
+from greedw_p2p.cluster.log.job_queue import has_turn
+from greedw_p2p.cluster.node import events
+from greedw_p2p.cluster.node.core import Node
+from greedw_p2p.cluster.node.effects import Reply, Severity
+from greedw_p2p.cluster.node.scheduling.queue_requests import QUEUE_FULL
+from greedw_p2p.cluster.node.status import JobStatus, NodeStatus
+from greedw_p2p.cluster.pending.effects import StartJob
+from greedw_p2p.compute.shipping.launch import is_secret_variable
 from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.mode import normalization_note
@@ -51,17 +61,7 @@ from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import Cause, CheckpointError, DaemonError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, NodeId, StateDigest
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
-from greedw_p2p.log.history import UNCOUNTED_STEPS, RunState
-from greedw_p2p.log.job_mode import with_mode
-from greedw_p2p.log.job_queue import has_turn
-from greedw_p2p.node import events
-from greedw_p2p.node.core import Node
-from greedw_p2p.node.effects import Reply, Severity
-from greedw_p2p.node.scheduling.queue_requests import QUEUE_FULL
-from greedw_p2p.node.status import JobStatus, NodeStatus
-from greedw_p2p.pending.effects import StartJob
 from greedw_p2p.plan.mode_records import ChosenMode
-from greedw_p2p.shipping.launch import is_secret_variable
 from greedw_p2p.wire.messages import ScriptImports
 
 SUBMIT_TIMEOUT_S: Final = 240.0

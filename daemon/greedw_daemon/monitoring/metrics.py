@@ -13,7 +13,7 @@ from math import nan
 from typing import Final
 
 from greedw_daemon.control.status import DaemonStatus
-from greedw_p2p.node.status import JobStage, JobStatus, NodeState
+from greedw_p2p.cluster.node.status import JobStage, JobStatus, NodeState
 
 MEMBER_STATES: Final = (
     "alive", "leaving", "suspected", "indirect", "unknown", "failed", "restarted", "apart", "left",

@@ -22,10 +22,10 @@ from typing import Final
 
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.errors import CheckpointError, PeerError
 from greedw_p2p.ids import MemberId, short
 from greedw_p2p.limits import CONTROL_BODY_BYTES_MAX, KIB, MIB
-from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import Bytes, ContentMessage, GetBytes
 
 PIECE_BYTES_MAX: Final = CONTROL_BODY_BYTES_MAX

@@ -6,11 +6,11 @@ from typing import Final
 
 from greedw_daemon.network.handshake import reason_of
 from greedw_daemon.system.tcp_info import TcpInfo, limit_unacknowledged_time, tcp_info_of
+from greedw_p2p.cluster.membership.detector import SUSPECT_US_MAX
 from greedw_p2p.config import Member
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import CONTROL_HEADER_BYTES_MAX
-from greedw_p2p.membership.detector import SUSPECT_US_MAX
 from greedw_p2p.wire.codec import CONTROL_LIMITS
 from greedw_p2p.wire.framing import Frame, FrameDecoder
 from greedw_p2p.wire.messages import ContentMessage, ControlMessage

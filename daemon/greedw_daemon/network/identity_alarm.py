@@ -4,7 +4,7 @@ import asyncio
 from typing import Final
 
 from greedw_daemon.events.feed import EventFeed
-from greedw_p2p.node.effects import Severity
+from greedw_p2p.cluster.node.effects import Severity
 
 REPORT_INTERVAL_S: Final = 60.0
 """Minimum interval between reports of a conflict. A duplicate retries every few seconds."""

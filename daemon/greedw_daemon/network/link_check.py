@@ -19,9 +19,9 @@ import msgspec
 from greedw_daemon.system.tasks import TaskSet
 from greedw_p2p.config import Member
 from greedw_p2p.errors import PeerError
-from greedw_p2p.explain.responses import RateStatus
 from greedw_p2p.ids import MemberId, NodeId
 from greedw_p2p.limits import KIB, STRIPES_MAX
+from greedw_p2p.plan.explain.responses import RateStatus
 from greedw_p2p.wire.messages import ContentMessage, DialBackRequest, DialBackResult
 
 PADDING: Final = bytes(16 * KIB)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.system.interfaces import INTERFACES, all_addresses
-from greedw_p2p.node.status import HealthWarning, MemberStatus
+from greedw_p2p.cluster.node.status import HealthWarning, MemberStatus
 
 SUBJECT: Final = "network"
 

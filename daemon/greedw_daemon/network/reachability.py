@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from greedw_daemon.network.addresses import is_loopback, parse_listen
+from greedw_p2p.cluster.invitation import Invitation
+from greedw_p2p.cluster.node.status import NodeStatus
 from greedw_p2p.config import Member
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.invitation import Invitation
-from greedw_p2p.node.status import NodeStatus
 
 _LISTEN: Final = "greedwd --listen 0.0.0.0, or listen = '0.0.0.0' in greedw.toml"
 LISTEN_HINT: Final = f"restart the daemon on an address that the other members can reach: {_LISTEN}"

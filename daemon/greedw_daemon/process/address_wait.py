@@ -33,9 +33,9 @@ from greedw_daemon.process.unprepared import unprepared_status
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.notify import Notifier
 from greedw_daemon.upgrading.installation import installation_of_process
+from greedw_p2p.cluster.node.status import HealthWarning, NodeState, NodeStatus
 from greedw_p2p.config import Address
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import HealthWarning, NodeState, NodeStatus
 
 POLL_INTERVAL_S: Final = 0.5
 _REPLY_DELAY_S: Final = 0.1

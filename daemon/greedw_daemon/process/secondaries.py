@@ -28,9 +28,9 @@ from greedw_daemon.process.secondary_process import SecondaryProcess
 from greedw_daemon.process.shutdown import LEAVE_TIMEOUT_MAX_S, LEAVE_TIMEOUT_S, Shutdown
 from greedw_daemon.system.gpus import ALL_GPUS, visible_gpus
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.cluster.node.status import HealthWarning
 from greedw_p2p.config import Address, secondary_name
 from greedw_p2p.errors import DaemonError, StateDirError
-from greedw_p2p.node.status import HealthWarning
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime

@@ -32,9 +32,9 @@ from greedw_daemon.cluster.state_files import read_file, write_file
 from greedw_daemon.configuration.last_start import ADDRESS
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.system.failures import WARNING_LIFETIME_S
+from greedw_p2p.cluster.node.effects import Severity
+from greedw_p2p.cluster.node.status import HealthWarning
 from greedw_p2p.errors import StateDirError
-from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.status import HealthWarning
 
 CACHED_FILES: Final = (
     NODE_KEY,

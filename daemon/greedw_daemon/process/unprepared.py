@@ -5,8 +5,8 @@ from typing import Final
 from greedw_daemon.cluster.state_dir import Identity
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.history.job_history import JobHistoryStore
+from greedw_p2p.cluster.node.status import NodeState, TopologyStatus
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import NodeState, TopologyStatus
 
 HINT: Final = "greedw up creates a cluster, greedw up TOKEN joins one"
 

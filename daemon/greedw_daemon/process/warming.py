@@ -5,12 +5,12 @@ from typing import Final
 
 from greedw_daemon.jobs.job_request import AllReduceRequest, JobRequest, PageRankRequest
 from greedw_daemon.process.kernels import planner_loops
+from greedw_p2p.compute.optim import optimizer
 from greedw_p2p.description.kinds import ALLREDUCE, PAGERANK, WEIGHTED_PAGERANK, training_kinds
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId
 from greedw_p2p.kernels import elimination, finite, fixed_point, pagerank, quantization, summation
 from greedw_p2p.loading.registry import open_data, open_job
-from greedw_p2p.optim import optimizer
 
 _NAME: Final = JobId("warm-1")
 

@@ -28,16 +28,16 @@ from greedw_daemon.store.entries import (
 )
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.compute.shipping.bundle import PACKED_BYTES_MAX, Bundle, digest_of, unpack, write
+from greedw_p2p.compute.shipping.file_layout import translate_bundle
+from greedw_p2p.compute.shipping.launch import LAUNCH_FILE, LaunchSettings
+from greedw_p2p.compute.shipping.manifest import MANIFEST_FILE
+from greedw_p2p.compute.shipping.secret_values import program_secrets
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import Cause, DataSetError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import ContentDigest
 from greedw_p2p.record import DIGEST_BYTES
 from greedw_p2p.record import unpack as unpack_record
-from greedw_p2p.shipping.bundle import PACKED_BYTES_MAX, Bundle, digest_of, unpack, write
-from greedw_p2p.shipping.file_layout import translate_bundle
-from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
-from greedw_p2p.shipping.manifest import MANIFEST_FILE
-from greedw_p2p.shipping.secret_values import program_secrets
 
 DIRECTORY: Final = "programs"
 ENVIRONMENT_LINK: Final = "python"

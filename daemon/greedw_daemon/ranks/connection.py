@@ -10,8 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.protocol import LENGTH_BYTES, LocalMessage, RankSettings
 from greedw_daemon.system.proc_files import descriptor_path
-from greedw_p2p.errors import DaemonError
-from greedw_p2p.ranks.sums import (
+from greedw_p2p.cluster.ranks.sums import (
     ALIGNMENT_BYTES,
     LABEL_CHARS_MAX,
     LANES,
@@ -20,6 +19,7 @@ from greedw_p2p.ranks.sums import (
     Sum,
     SumKind,
 )
+from greedw_p2p.errors import DaemonError
 
 _Reply = TypeVar("_Reply")
 

@@ -4,8 +4,8 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.ranks import sums
-from greedw_p2p.ranks.sums import RankUsage, Sum
+from greedw_p2p.cluster.ranks import sums
+from greedw_p2p.cluster.ranks.sums import RankUsage, Sum
 
 SOCKET_NAME: Final = "ranks.sock"
 LENGTH_BYTES: Final = 4

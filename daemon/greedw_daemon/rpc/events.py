@@ -8,7 +8,7 @@ from msgspec.structs import asdict
 from greedw_daemon.control import calls
 from greedw_daemon.events.feed import EventFeed, FeedEvent
 from greedw_daemon.system.clock import boot_time_s
-from greedw_p2p.node.status import EventStatus, ReportedEvent
+from greedw_p2p.cluster.node.status import EventStatus, ReportedEvent
 
 WAIT_S_MAX: Final = 30.0
 """Maximum wait of one call; it then returns no events, and the client calls again."""

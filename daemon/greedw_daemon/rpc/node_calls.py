@@ -35,10 +35,10 @@ from greedw_daemon.programs.files import Uploader
 from greedw_daemon.rpc.clean import clean
 from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.explain.explanation import explain, peer_bandwidths
-from greedw_p2p.explain.forecast import forecast
-from greedw_p2p.explain.responses import ExplanationStatus, ForecastStatus
 from greedw_p2p.ids import ContentDigest
+from greedw_p2p.plan.explain.explanation import explain, peer_bandwidths
+from greedw_p2p.plan.explain.forecast import forecast
+from greedw_p2p.plan.explain.responses import ExplanationStatus, ForecastStatus
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime

@@ -14,12 +14,12 @@ from greedw_daemon.whole_runs.origin.training_hosts import (
     forbidden_host,
 )
 from greedw_daemon.whole_runs.status import is_idle
+from greedw_p2p.cluster.whole_runs.placement import KnownHost, KnownHosts, allowed_hosts
+from greedw_p2p.cluster.whole_runs.records import explained
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice
 from greedw_p2p.description.exclusion import Exclusion
 from greedw_p2p.errors import DaemonError, Exit, PeerError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts, allowed_hosts
-from greedw_p2p.whole_runs.records import explained
-from greedw_p2p.whole_runs.sent_run import HostChoice
 
 if TYPE_CHECKING:
     from greedw_daemon.runtime import NodeRuntime

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.runs.directory import DIRECTORY, RunDirectory
+from greedw_p2p.cluster.log.ledger import Ledger
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.log.ledger import Ledger
 
 UNUSED_JOB: Final = "the script no longer uses this job"
 _PREFIX: Final = "abandoned-"

@@ -16,13 +16,13 @@ from greedw_daemon.runs.reservations import MANIFEST_BYTES, Reservations
 from greedw_daemon.store.local import LocalStore, link_file
 from greedw_daemon.store.reserved_space import ReservedSpace
 from greedw_daemon.system import proc_files
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.node.events import StorageReported
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import NO_ROOM_HINT, CheckpointError, DataSetError
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.node.events import StorageReported
 from greedw_p2p.plan.costs.snapshots import is_large
-from greedw_p2p.snapshot import Snapshot
 
 
 class CheckpointSpace:

@@ -9,10 +9,10 @@ from typing import NamedTuple
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.runs.script_files import open_state
 from greedw_daemon.runs.script_results import ScriptResults
+from greedw_p2p.cluster.log.history import RunSummary
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import Cause, CheckpointError, DaemonError, DataSetError, PeerError
-from greedw_p2p.log.history import RunSummary
-from greedw_p2p.snapshot import Snapshot
 
 
 class Continuation(NamedTuple):

@@ -24,8 +24,8 @@ from greedw_daemon.runs.run_events import RunEvent, SavedPoint, WaitReported, re
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.termination import STOP_S_MAX, SUPERVISOR_EXIT_S
 from greedw_daemon.store.entries import ALL_STEPS, Kind, list_entries, program_entry
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.errors import DaemonError, Exit, MalformedMessageError, StateDirError
-from greedw_p2p.log.history import RunState
 from greedw_p2p.record import unpack
 
 DIRECTORY: Final = "runs"

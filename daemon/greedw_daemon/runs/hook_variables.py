@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from greedw_daemon import runs
-from greedw_p2p import patches
-from greedw_p2p.program_errors import BASE_FILE
+from greedw_p2p.compute import patches
+from greedw_p2p.compute.program_errors import BASE_FILE
 
 EXECUTION_VARIABLE: Final = "_GREEDW_EXECUTION"
 _HOOK: Final = "_GREEDW_HOOK"

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from greedw_daemon.runs import emergency_space
+from greedw_p2p.compute.programs.marked_lines import marked
 from greedw_p2p.disk_limit import growth_bytes, missing_bytes, wait_for_room
 from greedw_p2p.limits import KIB, MIB, OUTPUT_ROOM_PARTS, OUTPUT_TAIL_BYTES
-from greedw_p2p.programs.marked_lines import marked
 from greedw_p2p.sizes import format_size
 
 _READ_BYTES: Final = MIB

@@ -6,11 +6,11 @@ from typing import Any, Final
 
 import msgspec
 
+from greedw_p2p.cluster.log.history import OwnSteps, RankStatus
+from greedw_p2p.cluster.ranks.records import RankOptions
+from greedw_p2p.compute.shipping.secret_values import masked_command
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.history import OwnSteps, RankStatus
-from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record
-from greedw_p2p.shipping.secret_values import masked_command
 
 _NEUTRAL_OPTIONS: Final = frozenset({"fastest", "without", "named"})
 """The options that leave it to greedw where a step is computed."""

@@ -23,15 +23,15 @@ from greedw_daemon.runs.termination import STOP_S_MAX
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.cluster.log.history import RunState, RunSummary
+from greedw_p2p.cluster.node.core import Node
+from greedw_p2p.cluster.node.status import JobStatus
+from greedw_p2p.compute.shipping.file_cache import SETTLED_NS
 from greedw_p2p.config import Member
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, MalformedMessageError, StateDirError
 from greedw_p2p.ids import JobId, MemberId
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.log.history import RunState, RunSummary
-from greedw_p2p.node.core import Node
-from greedw_p2p.node.status import JobStatus
-from greedw_p2p.shipping.file_cache import SETTLED_NS
 from greedw_p2p.wire.messages import GetHistory, HistoryUpdate, RunMessage, StopScript
 
 _SCAN_TICKS: Final = 4

@@ -13,8 +13,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.cluster.log.history import OwnSteps, RankStatus
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.log.history import OwnSteps, RankStatus
 
 
 class JobContents(Struct, frozen=True):

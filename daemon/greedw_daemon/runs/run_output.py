@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.terminal_text import plain
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.compute.programs.marked_lines import MARK_START
+from greedw_p2p.compute.shipping.secret_values import masked_text
 from greedw_p2p.limits import KIB
-from greedw_p2p.log.history import RunState
-from greedw_p2p.programs.marked_lines import MARK_START
-from greedw_p2p.shipping.secret_values import masked_text
 
 LINE_CHARS_MAX: Final = 200
 

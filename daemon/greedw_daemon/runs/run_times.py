@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.cluster.state_files import write_file
+from greedw_p2p.cluster.log.history import RunTimes
 from greedw_p2p.errors import MalformedMessageError, StateDirError
-from greedw_p2p.log.history import RunTimes
 from greedw_p2p.record import pack, unpack
 
 _FILE: Final = "times"

@@ -23,10 +23,10 @@ from typing import Final
 
 from greedw_daemon.runs.step_losses import LOSS
 from greedw_daemon.store.entries import RELEASED, script_entry
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.disk_limit import growth_bytes
 from greedw_p2p.ids import JobId
 from greedw_p2p.reduction.parts import STEP_VALUES_MAX
-from greedw_p2p.snapshot import Snapshot
 
 OWN_STATE_PREFIX: Final = "own-"
 

@@ -41,17 +41,17 @@ from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.system import proc_files
 from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.log_setup import get_logger
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.entry import Entry, EntryKind, unpack_floats
+from greedw_p2p.cluster.log.history import RunState, RunSummary
+from greedw_p2p.cluster.node.events import StorageReported
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.kinds import is_benchmark
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.disk_limit import growth_bytes
 from greedw_p2p.errors import DaemonError, DataSetError, Exit, PeerError, with_hint
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.entry import Entry, EntryKind, unpack_floats
-from greedw_p2p.log.history import RunState, RunSummary
-from greedw_p2p.node.events import StorageReported
-from greedw_p2p.snapshot import Snapshot
 from greedw_p2p.wire.messages import StatesReleased
 
 _FETCHED_LOSSES: Final = "fetched-losses"

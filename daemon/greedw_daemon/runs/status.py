@@ -5,10 +5,16 @@ from typing import Self
 
 import msgspec
 
+from greedw_p2p.cluster.log.history import (
+    UNCOUNTED_STEPS,
+    DeviceLoad,
+    RankStatus,
+    RunState,
+    RunSummary,
+)
+from greedw_p2p.cluster.node.status import Activity, JobStage, JobStatus, TimeComparison
 from greedw_p2p.errors import NO_ROOM_HINT
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.history import UNCOUNTED_STEPS, DeviceLoad, RankStatus, RunState, RunSummary
-from greedw_p2p.node.status import Activity, JobStage, JobStatus, TimeComparison
 
 
 class RankDevice(msgspec.Struct, frozen=True):

@@ -10,9 +10,9 @@ from typing import Final, Protocol
 
 from greedw_daemon.network.content import QUEUE_US_MAX, ContentPart, FetchWindow
 from greedw_daemon.system.clock import monotonic_us
+from greedw_p2p.compute.shipping.manifest import Ranges
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import KIB, MIB
-from greedw_p2p.shipping.manifest import Ranges
 
 PART_WINDOWS: Final = 16
 """Maximum size of a file part, as a multiple of the congestion window (``FetchWindow``). The link

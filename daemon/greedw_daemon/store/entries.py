@@ -18,9 +18,9 @@ from glob import glob
 from pathlib import Path, PurePath
 from typing import Final, NewType
 
+from greedw_p2p.compute.jobs.data_files import has_transferable_data
 from greedw_p2p.description.program_settings import MODELS_DIRECTORY
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.data_files import has_transferable_data
 
 Entry = NewType("Entry", str)
 

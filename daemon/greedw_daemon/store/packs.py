@@ -22,10 +22,10 @@ import msgspec
 
 from greedw_daemon.store.entries import COMPLETE, Entry, Kind, list_entries
 from greedw_daemon.store.split_packs import SplitPack
+from greedw_p2p.compute.shipping.manifest import DataManifest, DataStream, Extent, FileContent
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.limits import MIB, QUEUE_LENGTH_MAX
 from greedw_p2p.record import Record, unpack
-from greedw_p2p.shipping.manifest import DataManifest, DataStream, Extent, FileContent
 
 INDEX: Final = "index"
 PACK: Final = "pack"

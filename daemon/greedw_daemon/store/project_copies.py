@@ -23,10 +23,10 @@ from typing import Final
 import msgspec
 
 from greedw_daemon.cluster.state_files import write_file
+from greedw_p2p.compute.shipping.manifest import FileContent
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.limits import PATH_BYTES_MAX, PATH_DEPTH_MAX
 from greedw_p2p.record import Record, pack, unpack
-from greedw_p2p.shipping.manifest import FileContent
 
 Version = tuple[int, ...]
 

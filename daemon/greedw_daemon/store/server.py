@@ -26,9 +26,9 @@ from greedw_daemon.store.entries import PACKED, Entry, Kind, kind_of, list_entri
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.store.packs import STREAM, stored_stream
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.compute.shipping.manifest import DataStream
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.shipping.manifest import DataStream
 from greedw_p2p.wire.messages import Bytes, GetBytes
 
 PIECES_PER_BATCH: Final = 16

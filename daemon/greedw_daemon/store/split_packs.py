@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.store.working_copy import mark_intact
-from greedw_p2p.shipping.manifest import FileContent, read_exactly
+from greedw_p2p.compute.shipping.manifest import FileContent, read_exactly
 
 CONTENTS: Final = "contents"
 

@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.compute.shipping.manifest import DataManifest, FileContent, new_hash
 from greedw_p2p.record import DIGEST_BYTES
-from greedw_p2p.shipping.manifest import DataManifest, FileContent, new_hash
 
 _INCOMING: Final = "incoming-"
 """Name prefix of an unfinished file, which is a sibling of the working directory."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from greedw_daemon.system.log_setup import get_logger
-from greedw_p2p.node.status import HealthWarning
+from greedw_p2p.cluster.node.status import HealthWarning
 
 WARNING_LIFETIME_S: Final = 3600.0
 """Time after its last occurrence at which a failure's health warning expires. If the failure recurs

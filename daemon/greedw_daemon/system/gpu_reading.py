@@ -15,8 +15,8 @@ from greedw_daemon.system.nvidia import (
     number_in,
     query_nvidia,
 )
+from greedw_p2p.cluster.whole_runs.gpu_watch import GpuReading
 from greedw_p2p.limits import MIB
-from greedw_p2p.whole_runs.gpu_watch import GpuReading
 
 _PCI_DEVICES: Final = Path("/sys/bus/pci/devices")
 

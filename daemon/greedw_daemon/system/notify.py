@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from greedw_p2p.node.status import NodeStatus
+    from greedw_p2p.cluster.node.status import NodeStatus
 
 _STATUS_CHARS_MAX: Final = 200
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from greedw_daemon.system import system_calls
 from greedw_daemon.system.proc_files import descriptor_path, open_files
-from greedw_p2p import patches
+from greedw_p2p.compute import patches
 
 _LINE_BYTES: Final = 256
 _LINES_MAX: Final = 4096

@@ -7,12 +7,12 @@ from typing import Final
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.upgrading.readiness import MemberBuild, Readiness, UpgradeStatus, check_trials
 from greedw_daemon.upgrading.upgrader import Trial, Upgrader
+from greedw_p2p.cluster.log.ledger import Ledger
+from greedw_p2p.cluster.node.core import Node
 from greedw_p2p.config import Config, Member
 from greedw_p2p.description.kinds import RESERVATION
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import EntryIndex, NodeId
-from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.node.core import Node
 
 _RATE_SAMPLE_S: Final = 0.5
 

@@ -17,8 +17,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.cluster.node.status import HealthWarning
 from greedw_p2p.errors import Cause, DaemonError, Exit
-from greedw_p2p.node.status import HealthWarning
 
 DISTRIBUTION: Final = "greedw-p2p"
 

@@ -9,11 +9,11 @@ from greedw_daemon.network.mesh import Mesh
 from greedw_daemon.store.entries import Entry, data_entry, program_entry
 from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.cluster.whole_runs.records import RunOrder, Submission
 from greedw_p2p.config import Member
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.sizes import format_size
-from greedw_p2p.whole_runs.records import RunOrder, Submission
 
 STREAM_NAMES: Final = "stdout", "stderr"
 LIST_NAME: Final = "list"

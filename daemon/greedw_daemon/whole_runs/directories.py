@@ -48,13 +48,13 @@ from greedw_daemon.whole_runs.path_lists import (
     PathState,
     WholeCommand,
 )
+from greedw_p2p.cluster.whole_runs.host import HostQueue
+from greedw_p2p.cluster.whole_runs.records import AttemptId, AttemptOutcome, StoredBytes, Submission
+from greedw_p2p.cluster.whole_runs.sent_run import SentRun
+from greedw_p2p.compute.shipping import bundle
 from greedw_p2p.errors import MalformedMessageError, StateDirError
 from greedw_p2p.ids import short
 from greedw_p2p.record import RecordT, unpack
-from greedw_p2p.shipping import bundle
-from greedw_p2p.whole_runs.host import HostQueue
-from greedw_p2p.whole_runs.records import AttemptId, AttemptOutcome, StoredBytes, Submission
-from greedw_p2p.whole_runs.sent_run import SentRun
 
 SENT: Final = "sent"
 HOSTED: Final = "hosted"

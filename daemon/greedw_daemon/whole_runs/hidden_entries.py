@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from greedw_p2p.compute.shipping.credentials import has_credential_path, is_credential
+from greedw_p2p.compute.shipping.launch import is_secret_variable
 from greedw_p2p.limits import KIB
-from greedw_p2p.shipping.credentials import has_credential_path, is_credential
-from greedw_p2p.shipping.launch import is_secret_variable
 
 GENERAL_DIRECTORIES: Final = (".local/share", ".local/state", ".local", ".config")
 """These have an entry for each program."""

@@ -17,12 +17,12 @@ from typing import Final
 from greedw_daemon.store.project_copies import excess_in, recordable_time
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY, PathKind, PathState, WholeCommand
 from greedw_daemon.whole_runs.result_kinds import SOURCE_NAME
+from greedw_p2p.compute.shipping.bundle import digest_of
+from greedw_p2p.compute.shipping.file_access import REPOSITORIES
+from greedw_p2p.compute.shipping.file_layout import is_below, is_within
+from greedw_p2p.compute.shipping.manifest import FileContent
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import DIGEST_BYTES
-from greedw_p2p.shipping.bundle import digest_of
-from greedw_p2p.shipping.file_access import REPOSITORIES
-from greedw_p2p.shipping.file_layout import is_below, is_within
-from greedw_p2p.shipping.manifest import FileContent
 
 LIVE_FILES_MAX: Final = 20_000
 """Maximum files of a list. Both sides examine all of them in each pass."""

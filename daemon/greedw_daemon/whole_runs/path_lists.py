@@ -10,13 +10,13 @@ from typing import Annotated, Final, Self
 import msgspec
 
 from greedw_daemon.store.project_copies import recordable_time
+from greedw_p2p.cluster.ranks.records import RankOptions
+from greedw_p2p.compute.shipping.ignore_rules import RESULTS_DIRECTORY as RESULTS_DIRECTORY
+from greedw_p2p.compute.shipping.manifest import FileContent, hash_file
+from greedw_p2p.compute.shipping.start_variables import START_VARIABLES
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.ids import Counter, JobIdField, NodeIdField
-from greedw_p2p.ranks.records import RankOptions
 from greedw_p2p.record import Record, unpack
-from greedw_p2p.shipping.ignore_rules import RESULTS_DIRECTORY as RESULTS_DIRECTORY
-from greedw_p2p.shipping.manifest import FileContent, hash_file
-from greedw_p2p.shipping.start_variables import START_VARIABLES
 
 COMMAND_FILE: Final = ".greedw-command"
 PATHS_FILE: Final = ".greedw-paths"

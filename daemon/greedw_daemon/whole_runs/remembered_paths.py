@@ -28,8 +28,8 @@ from greedw_daemon.system.read_watcher import ReadWatcher
 from greedw_daemon.whole_runs.directories import HOSTED
 from greedw_daemon.whole_runs.file_rewriting import DATABASE_HEADER, database_cells
 from greedw_daemon.whole_runs.path_lists import UnsentSamples
+from greedw_p2p.compute.shipping.exclusions import with_options
 from greedw_p2p.limits import KIB, MIB
-from greedw_p2p.shipping.exclusions import with_options
 
 _END_BYTES: Final = 4 * MIB
 _UNPACKED_BYTES: Final = 64 * KIB

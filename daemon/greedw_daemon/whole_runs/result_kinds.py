@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import Final
 
 from greedw_daemon.whole_runs.path_lists import PathState
+from greedw_p2p.compute.shipping.file_layout import is_within
+from greedw_p2p.compute.shipping.manifest import DataStream, FileContent, new_hash
 from greedw_p2p.record import DIGEST_BYTES
-from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.manifest import DataStream, FileContent, new_hash
 
 TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108 - they are only compared
 SOURCE_NAME: Final = re.compile(

@@ -4,9 +4,9 @@ import zlib
 from enum import Enum
 from typing import Self
 
+from greedw_p2p.compute.shipping.bundle import UNPACKED_BYTES_MAX
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import Record, pack, unpack
-from greedw_p2p.shipping.bundle import UNPACKED_BYTES_MAX
 
 
 class PathUse(bytes, Enum):

@@ -26,14 +26,14 @@ from greedw_daemon.whole_runs.status import (
     open_status,
     resubmission_advice,
 )
+from greedw_p2p.cluster.whole_runs import records
+from greedw_p2p.cluster.whole_runs.edits import StateMessage, as_edit, completed
+from greedw_p2p.cluster.whole_runs.origin import incomplete_on, needed_on, orders_for
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import Goal, HostPhase, WholeRunMessage, explained
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
-from greedw_p2p.whole_runs import records
-from greedw_p2p.whole_runs.edits import StateMessage, as_edit, completed
-from greedw_p2p.whole_runs.origin import incomplete_on, needed_on, orders_for
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import Goal, HostPhase, WholeRunMessage, explained
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 _BUSY_INTERVAL_S: Final = 0.2
 """Interval of steps on a host with attempts, and so of the updates of a progress bar."""

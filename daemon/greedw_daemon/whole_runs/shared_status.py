@@ -5,8 +5,8 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from greedw_daemon.runs.status import RunStatus, WholeRunDetails
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.history import RunState
 
 
 def merged_statuses(

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import BinaryIO, Final
 
+from greedw_p2p.compute.shipping.manifest import FileContent, Ranges, hash_file, new_hash
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.record import DIGEST_BYTES
-from greedw_p2p.shipping.manifest import FileContent, Ranges, hash_file, new_hash
 
 Holes = tuple[tuple[int, int], ...]
 """Ascending ranges of zeros, each as its start and size. The last byte of a file is in none, so

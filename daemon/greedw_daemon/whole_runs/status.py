@@ -17,10 +17,9 @@ from greedw_daemon.runs.status import (
 from greedw_daemon.system.durations import format_duration
 from greedw_daemon.whole_runs.directories import SentFiles
 from greedw_daemon.whole_runs.origin.delivery_records import read_missing
-from greedw_p2p.ids import NodeId
-from greedw_p2p.log.history import RunState
-from greedw_p2p.whole_runs.placement import KnownHost, KnownHosts
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.whole_runs.placement import KnownHost, KnownHosts
+from greedw_p2p.cluster.whole_runs.records import (
     COMMAND_CHARS_MAX,
     AttemptId,
     Ending,
@@ -28,7 +27,8 @@ from greedw_p2p.whole_runs.records import (
     HostReport,
     RunOrder,
 )
-from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase, SentRun
+from greedw_p2p.ids import NodeId
 
 _SENT_STATES: Final = {
     SentPhase.UNPLACED: RunState.STARTING,

@@ -44,11 +44,7 @@ from greedw_daemon.whole_runs.host.workspace import StoppedError, Workspace
 from greedw_daemon.whole_runs.path_lists import PathList
 from greedw_daemon.whole_runs.remembered_paths import RememberedPaths
 from greedw_daemon.whole_runs.result_choice import droppable, halved
-from greedw_p2p.errors import NO_ROOM_HINT, GreedwError, StateDirError
-from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.bundle import UNPACKED_BYTES_MAX, digest_of
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.records import (
     DELETED_RESULTS,
     AttemptOutcome,
     Ending,
@@ -56,6 +52,10 @@ from greedw_p2p.whole_runs.records import (
     Submission,
     as_reason,
 )
+from greedw_p2p.compute.shipping.bundle import UNPACKED_BYTES_MAX, digest_of
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.errors import NO_ROOM_HINT, GreedwError, StateDirError
+from greedw_p2p.record import pack, unpack
 
 _NOT_FOUND: Final = 127
 _NOT_EXECUTABLE: Final = 126

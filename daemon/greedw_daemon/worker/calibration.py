@@ -32,16 +32,16 @@ from statistics import median, median_low
 from typing import Final, NamedTuple
 
 from greedw_daemon.worker.shared_memory import release_scratch
+from greedw_p2p.compute.jobs.cost import JobCost
+from greedw_p2p.compute.jobs.job import Gradient
+from greedw_p2p.compute.jobs.replica import CompressibleReplica, MeteredReplica, Replica
+from greedw_p2p.compute.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.description.kinds import MNIST_2NN, MNIST_CNN, PROGRAM, is_benchmark
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.replica import CompressibleReplica, MeteredReplica, Replica
 from greedw_p2p.plan.matrix_rank import at_timed_rank
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
 from greedw_p2p.plan.shares.speeds import NOISY_PER_MILLE, next_jitter
-from greedw_p2p.program_errors import ProgramError, is_out_of_memory
 
 SAMPLES_MAX: Final = 128
 """Largest number of samples that is timed: a typical share rather than a whole large batch."""
@@ -316,7 +316,7 @@ def _upper_bound(time_of: Callable[[int], int], samples: int, micro_batch_size: 
 
 def _typical_share(spec: JobSpec, replica: Replica, count: int) -> tuple[int, int]:
     """Return the round and the start of a script's share of ``count`` typical samples."""
-    from greedw_p2p.pytorch.training.typical_round import typical_round  # noqa: PLC0415
+    from greedw_p2p.compute.pytorch.training.typical_round import typical_round  # noqa: PLC0415
 
     deadline_ns = time.monotonic_ns() + BUDGET_NS
     number = typical_round(spec, replica, count, lambda: time.monotonic_ns() < deadline_ns)

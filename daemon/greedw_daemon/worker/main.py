@@ -75,14 +75,14 @@ from greedw_daemon.worker.process.share_computer import ShareComputer, share_rep
 from greedw_daemon.worker.process.share_timer import time_share
 from greedw_daemon.worker.process.solo_trainer import SoloTrainer
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN, POLL_S
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import CheckpointError, DataSetError, GreedwError
 from greedw_p2p.ids import NO_STATE
 from greedw_p2p.limits import MIB
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.device_turn import DEVICE_TURN, POLL_S
 from greedw_p2p.reduction.parts import FAULT_CHARS_MAX, HeldOutLoss
-from greedw_p2p.snapshot import Snapshot
 
 _OOM_SCORE: Final = 500
 """OOM score adjustment: adds half of the host's memory to the process's usage. The default is 0."""

@@ -5,10 +5,10 @@ message is one system call, a dying process never leaves a partial message, and 
 needed. Gradients and states never cross the socket. Gradients are in shared memory, and a
 state is a snapshot file whose descriptor accompanies a message (``SCM_RIGHTS``).
 
-The requests and reports for an open job are defined in ``greedw_p2p.executor.requests``. This
-module adds the messages for starting a worker and opening a job. ``ProgramLoaded``, ``DataProbed``,
-``JobOpened`` and ``DataRefused`` are replies to the oldest request that still awaits one.
-``Failed`` or ``DeviceLost`` is the last message of a worker.
+The requests and reports for an open job are defined in ``greedw_p2p.cluster.executor.requests``.
+This module adds the messages for starting a worker and opening a job. ``ProgramLoaded``,
+``DataProbed``, ``JobOpened`` and ``DataRefused`` are replies to the oldest request that still
+awaits one. ``Failed`` or ``DeviceLost`` is the last message of a worker.
 """
 
 import os
@@ -21,41 +21,41 @@ import msgspec
 
 from greedw_daemon.system.system_calls import RECEIVE_CLOEXEC
 from greedw_daemon.worker.snapshot_files import open_snapshot
+from greedw_p2p.cluster.executor.reports import Applied as Applied
+from greedw_p2p.cluster.executor.reports import BucketReady as BucketReady
+from greedw_p2p.cluster.executor.reports import Computed as Computed
+from greedw_p2p.cluster.executor.reports import Report as WorkReport
+from greedw_p2p.cluster.executor.reports import SegmentTrained as SegmentTrained
+from greedw_p2p.cluster.executor.reports import ShareTimed as ShareTimed
+from greedw_p2p.cluster.executor.reports import SnapshotSaved as SnapshotSaved
+from greedw_p2p.cluster.executor.reports import Stage as Stage
+from greedw_p2p.cluster.executor.reports import StageReached as StageReached
+from greedw_p2p.cluster.executor.requests import RANGES_MAX
+from greedw_p2p.cluster.executor.requests import Adopt as Adopt
+from greedw_p2p.cluster.executor.requests import Apply as Apply
+from greedw_p2p.cluster.executor.requests import CancelComputation as CancelComputation
+from greedw_p2p.cluster.executor.requests import Compute as Compute
+from greedw_p2p.cluster.executor.requests import Evaluate as Evaluate
+from greedw_p2p.cluster.executor.requests import FinishSegment as FinishSegment
+from greedw_p2p.cluster.executor.requests import Request as WorkRequest
+from greedw_p2p.cluster.executor.requests import SaveSnapshot as SaveSnapshot
+from greedw_p2p.cluster.executor.requests import ShareBlocks as ShareBlocks
+from greedw_p2p.cluster.executor.requests import TimeShare as TimeShare
+from greedw_p2p.cluster.executor.requests import TrainSegment as TrainSegment
+from greedw_p2p.compute.jobs.job import DataOptions
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.program_settings import ProgramFindings, ProgramOptions
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec, Text
 from greedw_p2p.description.text_settings import TextSettings
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
 from greedw_p2p.errors import MalformedMessageError
-from greedw_p2p.executor.reports import Applied as Applied
-from greedw_p2p.executor.reports import BucketReady as BucketReady
-from greedw_p2p.executor.reports import Computed as Computed
-from greedw_p2p.executor.reports import Report as WorkReport
-from greedw_p2p.executor.reports import SegmentTrained as SegmentTrained
-from greedw_p2p.executor.reports import ShareTimed as ShareTimed
-from greedw_p2p.executor.reports import SnapshotSaved as SnapshotSaved
-from greedw_p2p.executor.reports import Stage as Stage
-from greedw_p2p.executor.reports import StageReached as StageReached
-from greedw_p2p.executor.requests import RANGES_MAX
-from greedw_p2p.executor.requests import Adopt as Adopt
-from greedw_p2p.executor.requests import Apply as Apply
-from greedw_p2p.executor.requests import CancelComputation as CancelComputation
-from greedw_p2p.executor.requests import Compute as Compute
-from greedw_p2p.executor.requests import Evaluate as Evaluate
-from greedw_p2p.executor.requests import FinishSegment as FinishSegment
-from greedw_p2p.executor.requests import Request as WorkRequest
-from greedw_p2p.executor.requests import SaveSnapshot as SaveSnapshot
-from greedw_p2p.executor.requests import ShareBlocks as ShareBlocks
-from greedw_p2p.executor.requests import TimeShare as TimeShare
-from greedw_p2p.executor.requests import TrainSegment as TrainSegment
 from greedw_p2p.ids import NO_STATE, ContentDigestField, Counter, StateDigestField
-from greedw_p2p.jobs.job import DataOptions
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.record import Record
 from greedw_p2p.reduction.layout import ElementKind
 from greedw_p2p.reduction.parts import Evaluation, FaultText
-from greedw_p2p.snapshot import Snapshot
 
 PACKET_BYTES_MAX: Final = 64 * KIB
 """Maximum message size. It fits two UTF-8 strings of the maximum length."""

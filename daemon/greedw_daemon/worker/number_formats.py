@@ -6,7 +6,7 @@ The functions block while they compile. They import the kernels late, because th
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.compute.jobs.job import Gradient
 from greedw_p2p.reduction.layout import ElementKind
 
 AddSums: TypeAlias = Callable[[Gradient, Gradient, Sequence[Gradient]], None]

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from greedw_daemon.system.cgroup_limits import default_threads
-from greedw_p2p.shipping.start_variables import worker_variables
+from greedw_p2p.compute.shipping.start_variables import worker_variables
 
 AUTO: Final = "auto"
 

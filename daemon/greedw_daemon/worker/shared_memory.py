@@ -7,8 +7,8 @@ these page-aligned regions:
 - several ``results``: the reduced results of the newest rounds, which every node applies;
 - the ``control`` block, which tracks the samples that are being computed.
 
-They are followed by the labels and vocabulary of the job's data (``greedw_p2p.jobs.model_labels``),
-which snapshots include.
+They are followed by the labels and vocabulary of the job's data
+(``greedw_p2p.compute.jobs.model_labels``), which snapshots include.
 
 The first worker sizes the memory once it knows the job, because allocating may block, and the
 daemon must not. The worker then seals the size, so that neither process can truncate pages that the
@@ -34,8 +34,8 @@ from numpy.typing import NDArray
 
 from greedw_daemon.system import system_calls
 from greedw_daemon.system.measurements import available_bytes
+from greedw_p2p.compute.jobs.job import Gradient, JobLayout
 from greedw_p2p.errors import JobError
-from greedw_p2p.jobs.job import Gradient, JobLayout
 from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
 from greedw_p2p.plan.costs.retention import retained_results
 

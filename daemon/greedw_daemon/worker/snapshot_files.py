@@ -17,11 +17,7 @@ from typing import Final
 
 from greedw_daemon.system import system_calls
 from greedw_daemon.system.measurements import available_bytes
-from greedw_p2p.disk_limit import missing_bytes, require_room
-from greedw_p2p.errors import CheckpointError
-from greedw_p2p.ids import StateDigest
-from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
-from greedw_p2p.snapshot import (
+from greedw_p2p.compute.snapshot import (
     PIECE_BYTES,
     OnPiece,
     Snapshot,
@@ -30,6 +26,10 @@ from greedw_p2p.snapshot import (
     write_at,
     write_snapshot,
 )
+from greedw_p2p.disk_limit import missing_bytes, require_room
+from greedw_p2p.errors import CheckpointError
+from greedw_p2p.ids import StateDigest
+from greedw_p2p.limits import MIB, SNAPSHOT_IN_MEMORY_BYTES_MAX
 
 RESERVED_PREFIX: Final = ".tmp-reserved-"
 """Start of the names of the files that hold reserved space. A starting daemon deletes them."""

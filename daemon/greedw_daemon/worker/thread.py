@@ -39,9 +39,9 @@ from greedw_daemon.worker.messages import (
 )
 from greedw_daemon.worker.process.thread_loading import ThreadJobLoader
 from greedw_daemon.worker.resources import AUTO, WorkerResources
-from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
-from greedw_p2p.adapters.user_process.step_output import StepWriteError, private_output
 from greedw_p2p.record import unpack
+from greedw_p2p.scripts.script_process.shared_objects import SharedObjects
+from greedw_p2p.scripts.script_process.step_output import StepWriteError, private_output
 
 SOCKET_NAME: Final = "worker.sock"
 _SETTINGS_BYTES_MAX: Final = 2**16

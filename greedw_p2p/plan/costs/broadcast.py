@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import MIB
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.view import RoundingSignatures, Signature
+from greedw_p2p.plan.view import RoundingSignatures, Signature
 
 
 def rounding_signatures_of(

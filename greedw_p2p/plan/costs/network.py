@@ -24,7 +24,7 @@ from greedw_p2p.links.scale import (
     latency_us,
 )
 from greedw_p2p.plan.costs.cuts import NO_PAIRS, Cuts, Mask, Matrix, Pairs, components, find_cuts
-from greedw_p2p.view import View
+from greedw_p2p.plan.view import View
 
 HOP_US: Final = 50
 """Overhead of a hop on top of its latency, in microseconds: a wake-up, an addition and a send. It

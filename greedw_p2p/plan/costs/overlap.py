@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from greedw_p2p.plan.costs.network import Network
-from greedw_p2p.view import Workload
+from greedw_p2p.plan.view import Workload
 
 BACKWARD_PERCENT: Final = 50
 """The part of a pass that hides transfers. The backward pass takes two thirds, but nothing is sent

@@ -10,7 +10,7 @@ from typing import Final
 from greedw_p2p.limits import CHUNK_BYTES_MAX, KIB, MIB
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import depth_in_hops
-from greedw_p2p.view import Stripe
+from greedw_p2p.plan.view import Stripe
 
 CHUNK_BYTES: Final = (16 * KIB, 256 * KIB), (32 * KIB, 512 * KIB), (64 * KIB, 512 * KIB)
 """Minimum and maximum chunk size in bytes, for small, medium and large gradients. On slow links,

@@ -28,7 +28,7 @@ import msgspec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import PAUSED_PERCENT
 from greedw_p2p.plan.plan import NodeUnits, Quota
-from greedw_p2p.view import Speed, View, Workload
+from greedw_p2p.plan.view import Speed, View, Workload
 
 PAUSED: Final = (0, 0)
 """The timing that marks a node paused by its CPU throttle."""

@@ -17,7 +17,7 @@ from greedw_p2p.plan.shares.allocation import (
     round_shares,
     timings_of,
 )
-from greedw_p2p.view import Speed, ViewDelta, Workload
+from greedw_p2p.plan.view import Speed, ViewDelta, Workload
 
 REBALANCE_GAIN_PERCENT: Final = 3
 """Minimum reduction of a round's compute time for which shares are rebalanced."""

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from greedw_p2p.ids import NodeId
-from greedw_p2p.view import RoundReport
+from greedw_p2p.plan.view import RoundReport
 
 SPEED_RATIO_MAX: Final = 4096
 """Maximum plausible speed as a multiple of the cluster's median. A server core is about 100 times

@@ -13,7 +13,7 @@ import msgspec
 
 from greedw_p2p.plan.shares.allocation import split
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX
-from greedw_p2p.view import Speed
+from greedw_p2p.plan.view import Speed
 
 TIME_SLICE_US: Final = 5_000
 """Typical length of one run-queue wait in microseconds, measured on Linux with four to eight

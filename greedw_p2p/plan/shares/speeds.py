@@ -5,9 +5,10 @@ waits either not at all or for 8 ms. The two are therefore estimated separately.
 over a window of compute time rather than of rounds, because one long round is as informative as a
 hundred short ones. ``speed_groups.py`` combines them.
 
-A script's reports are converted to the times of typical samples (``greedw_p2p.passes.meter``).
-Samples may also differ in a cost that their size does not show. Even long rounds are then noisy, so
-a node with high *jitter* between its reports is averaged over more rounds.
+A script's reports are converted to the times of typical samples
+(``greedw_p2p.description.passes.meter``). Samples may also differ in a cost that their size does
+not show. Even long rounds are then noisy, so a node with high *jitter* between its reports is
+averaged over more rounds.
 
 Otherwise one much faster report resets an estimate, because interference can only slow a node down.
 In a lab, and where the kernel does not report it, the run-queue wait counts as compute time.
@@ -21,7 +22,7 @@ import msgspec
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.shares.reported_speeds import TIME_NS_MAX, ReportedSpeed, reported_speeds
 from greedw_p2p.plan.shares.speed_groups import RUN_QUEUE_WINDOW_US, equalize_similar
-from greedw_p2p.view import RoundReport, Speed
+from greedw_p2p.plan.view import RoundReport, Speed
 
 SPEED_WINDOW_US: Final = 1_000_000
 """Compute time over which a speed is averaged; the window covers at least three rounds. On busy

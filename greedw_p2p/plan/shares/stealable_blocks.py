@@ -14,7 +14,7 @@ from typing import Final
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.plan import Plan
 from greedw_p2p.plan.shares.allocation import PAUSED, timings_of
-from greedw_p2p.view import Speed
+from greedw_p2p.plan.view import Speed
 
 SPLIT_US_MIN: Final = 40_000
 """Minimum expected compute time of a round, in microseconds, for shares to be split. The next

@@ -16,7 +16,7 @@ from greedw_p2p.plan.costs.rooted_trees import Parents, centre_of, rerooted
 from greedw_p2p.plan.trees.growth import FORBIDDEN_US, UNREACHABLE_PENALTY_US
 from greedw_p2p.plan.trees.rings import chain_stripes, ring_stripes, shard_positions
 from greedw_p2p.plan.trees.stripes import even_stripes
-from greedw_p2p.view import Stripe
+from greedw_p2p.plan.view import Stripe
 
 
 def star_stripes(network: Network) -> tuple[Stripe, ...]:

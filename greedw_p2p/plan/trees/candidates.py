@@ -18,7 +18,7 @@ from greedw_p2p.plan.trees.growth import grow_from, highest_cap_root
 from greedw_p2p.plan.trees.rings import SHARDS_MAX
 from greedw_p2p.plan.trees.stripes import even_stripes, separate_trees, striped_trees
 from greedw_p2p.plan.trees.tree import build_tree, caps_within, optimal_degrees
-from greedw_p2p.view import Stripe
+from greedw_p2p.plan.view import Stripe
 
 TREE_COUNTS: Final = 2, 4, 8
 """Numbers of striped trees to try."""

@@ -18,7 +18,7 @@ from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import Parents, centre_of, rerooted
 from greedw_p2p.plan.trees.growth import FORBIDDEN_US, SLOW_PAIR_PENALTY_US, UNREACHABLE_PENALTY_US
 from greedw_p2p.plan.trees.stripes import even_stripes
-from greedw_p2p.view import Stripe
+from greedw_p2p.plan.view import Stripe
 
 SHARDS_MAX: Final = 32
 """Maximum number of stripes of a ring or sharded star, because each stripe needs a connection at

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 
 from greedw_p2p.plan.costs.rooted_trees import Parents, degrees
-from greedw_p2p.view import Stripe
+from greedw_p2p.plan.view import Stripe
 
 
 class TreeShape(StrEnum):

@@ -18,7 +18,7 @@ from greedw_p2p.plan.costs.cuts import Cuts
 from greedw_p2p.plan.costs.network import Network
 from greedw_p2p.plan.costs.rooted_trees import Parents, degrees, rerooted, total_eccentricities
 from greedw_p2p.plan.trees.growth import JoinedSites, grow_from, highest_cap_root
-from greedw_p2p.view import Stripe, Tree
+from greedw_p2p.plan.view import Stripe, Tree
 
 HUB_LOAD_PERCENT: Final = 50
 """Limit on a hub's load, in percent of the bottleneck's load, when the bottleneck is elsewhere.

@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
+from greedw_p2p.cluster.node import events
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending import events as ev
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.node import events
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending import events as ev
 from greedw_p2p.testing.cluster import INITIAL_STATE, SimCluster
 from greedw_p2p.testing.devices.host import BATCH, SimDaemon
 from greedw_p2p.testing.host import SimHost

@@ -7,25 +7,25 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from greedw_p2p.cluster.device_access.cluster_use import cluster_user
+from greedw_p2p.cluster.device_access.owner import DeviceOwner
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.log.job_queue import has_turn
+from greedw_p2p.cluster.log.ledger import Ledger
+from greedw_p2p.cluster.node import effects, events
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending import events as ev
+from greedw_p2p.cluster.pending.facts import Facts, LogPlace
+from greedw_p2p.cluster.pending.node import JobEffects, PendingNode
+from greedw_p2p.cluster.whole_runs import host as host_queue
+from greedw_p2p.cluster.whole_runs.records import AttemptId, AttemptOutcome, RunOrder
 from greedw_p2p.config import Address, Member
-from greedw_p2p.device_access.cluster_use import cluster_user
-from greedw_p2p.device_access.owner import DeviceOwner
 from greedw_p2p.ids import JobId, MemberId, NodeId
-from greedw_p2p.log.history import RunState
-from greedw_p2p.log.job_queue import has_turn
-from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.node import effects, events
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.facts import Facts, LogPlace
-from greedw_p2p.pending.node import JobEffects, PendingNode
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.cluster_services import ClusterServices
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.network import Agenda
 from greedw_p2p.testing.pending.world import findings_of, spec_of
-from greedw_p2p.whole_runs import host as host_queue
-from greedw_p2p.whole_runs.records import AttemptId, AttemptOutcome, RunOrder
 from greedw_p2p.wire.pending_messages import Analysis, LoadedJob
 
 BATCH: Final = 12

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Final
 
+from greedw_p2p.cluster.log.ledger import Ledger
+from greedw_p2p.cluster.pending.origin import OriginPhase
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.pending.origin import OriginPhase
 from greedw_p2p.testing.devices.cluster import DeviceCluster
 from greedw_p2p.testing.devices.host import SimDaemon
 from greedw_p2p.testing.oracle import ViolationError

@@ -6,15 +6,10 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Final
 
-from greedw_p2p.ids import NO_CONTENT, JobId
-from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.facts import LogPlace
-from greedw_p2p.pending.origin import OriginStatus
-from greedw_p2p.plan.mode import is_faster
-from greedw_p2p.testing.devices.cluster import DeviceCluster
-from greedw_p2p.testing.devices.host import BATCH, SimDaemon
-from greedw_p2p.testing.devices.oracle import DeviceOracle, DeviceUse
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.pending import events as ev
+from greedw_p2p.cluster.pending.facts import LogPlace
+from greedw_p2p.cluster.pending.origin import OriginStatus
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
     Ending,
@@ -22,6 +17,11 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
+from greedw_p2p.ids import NO_CONTENT, JobId
+from greedw_p2p.plan.mode import is_faster
+from greedw_p2p.testing.devices.cluster import DeviceCluster
+from greedw_p2p.testing.devices.host import BATCH, SimDaemon
+from greedw_p2p.testing.devices.oracle import DeviceOracle, DeviceUse
 from greedw_p2p.wire.pending_messages import JobOffer
 
 Steps = Iterator[None]

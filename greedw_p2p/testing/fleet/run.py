@@ -21,6 +21,7 @@ from greedw_p2p.limits import MIB
 from greedw_p2p.links.cell import CODE_UNKNOWN, LinkCell
 from greedw_p2p.links.scale import code_of_cost, code_of_latency
 from greedw_p2p.plan.active_set import ActiveSet, Links
+from greedw_p2p.plan.view import Workload
 from greedw_p2p.testing.fleet.best_step import MachineTimes, Subset, best_step
 from greedw_p2p.testing.fleet.conditions import PROFILE, Fleet, draw_fleet
 from greedw_p2p.testing.memoization import memoized_plans
@@ -29,7 +30,6 @@ from greedw_p2p.testing.runner import RunOutcome
 from greedw_p2p.testing.steady.changes import ChangeLog
 from greedw_p2p.testing.steady.cluster import LATENCY, SteadyCluster
 from greedw_p2p.testing.steady.run import outcome_of
-from greedw_p2p.view import Workload
 
 STEP_RATIO_MAX: Final = 1.15
 COPY_INTERVAL_US: Final = 30 * SECOND

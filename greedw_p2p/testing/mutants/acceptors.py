@@ -3,15 +3,15 @@
 from collections.abc import Iterable
 from typing import Final
 
+from greedw_p2p.cluster.log.acceptor import Acceptor
+from greedw_p2p.cluster.log.entry import Entry
+from greedw_p2p.cluster.log.ledger import Ledger
+from greedw_p2p.cluster.node.consensus.message_filter import MessageFilter
+from greedw_p2p.cluster.node.consensus.voting import Voting
+from greedw_p2p.cluster.node.open_entry import OpenEntry
+from greedw_p2p.cluster.node.peers.departure import Departure
 from greedw_p2p.config import Config
 from greedw_p2p.ids import Ballot, MemberId
-from greedw_p2p.log.acceptor import Acceptor
-from greedw_p2p.log.entry import Entry
-from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.node.consensus.message_filter import MessageFilter
-from greedw_p2p.node.consensus.voting import Voting
-from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.node.peers.departure import Departure
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 from greedw_p2p.wire.messages import Accept, CatchUp, Entries, Prepare, Promise
 

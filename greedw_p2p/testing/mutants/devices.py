@@ -3,15 +3,15 @@
 from collections.abc import Callable
 from typing import Final
 
-from greedw_p2p.device_access.owner import DeviceOwner
+from greedw_p2p.cluster.device_access.owner import DeviceOwner
+from greedw_p2p.cluster.node.open_entry import OpenEntry
+from greedw_p2p.cluster.node.scheduling import device_release
+from greedw_p2p.cluster.node.scheduling.device_release import DeviceRelease
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending.worker import PendingWorker
+from greedw_p2p.cluster.whole_runs import host
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.node.scheduling import device_release
-from greedw_p2p.node.scheduling.device_release import DeviceRelease
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending.worker import PendingWorker
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
-from greedw_p2p.whole_runs import host
 
 # pyright: reportPrivateUsage=false
 

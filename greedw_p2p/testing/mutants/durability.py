@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from greedw_p2p.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
 from greedw_p2p.testing import checkpoint_writer
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.disk import MANIFEST_FILE, STATE_FILE, Disk

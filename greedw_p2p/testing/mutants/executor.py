@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from greedw_p2p.executor import attempt_executor, events
-from greedw_p2p.executor.attempt_executor import AttemptExecutor
-from greedw_p2p.executor.shares import Runs, Share, ShareKey, missing_runs
-from greedw_p2p.node.effects import BeginAttempt, FetchResult
-from greedw_p2p.node.events import StateApplied
+from greedw_p2p.cluster.executor import attempt_executor, events
+from greedw_p2p.cluster.executor.attempt_executor import AttemptExecutor
+from greedw_p2p.cluster.executor.shares import Runs, Share, ShareKey, missing_runs
+from greedw_p2p.cluster.node.effects import BeginAttempt, FetchResult
+from greedw_p2p.cluster.node.events import StateApplied
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
 from greedw_p2p.testing.worker import SimWorker
 

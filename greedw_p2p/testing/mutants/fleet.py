@@ -3,15 +3,15 @@
 from collections.abc import Sequence
 from typing import Final
 
+from greedw_p2p.cluster.node.consensus import admissions, proposals
+from greedw_p2p.cluster.node.context import Context
+from greedw_p2p.cluster.node.scheduling import timings
+from greedw_p2p.cluster.node.state_sync import catch_up
 from greedw_p2p.config import Config
-from greedw_p2p.node.consensus import admissions, proposals
-from greedw_p2p.node.context import Context
-from greedw_p2p.node.scheduling import timings
-from greedw_p2p.node.state_sync import catch_up
 from greedw_p2p.plan.shares import allocation
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.testing.fleet.conditions import PROFILE
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
-from greedw_p2p.view import RoundReport
 
 # pyright: reportPrivateUsage=false
 

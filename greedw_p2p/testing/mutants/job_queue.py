@@ -2,12 +2,12 @@
 
 from typing import Final
 
+from greedw_p2p.cluster.log.job_queue import JobQueue, QueuedJob
+from greedw_p2p.cluster.log.ledger import Ledger
+from greedw_p2p.cluster.log.succession import SuccessionBallot
+from greedw_p2p.cluster.node.scheduling.preparation import Preparation
+from greedw_p2p.cluster.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.log.job_queue import JobQueue, QueuedJob
-from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.log.succession import SuccessionBallot
-from greedw_p2p.node.scheduling.preparation import Preparation
-from greedw_p2p.node.scheduling.queue_changes import QueueChanges
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
 # pyright: reportPrivateUsage=false

@@ -5,16 +5,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_p2p.pending import analyst, member, worker
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.answers import Answers
-from greedw_p2p.pending.facts import Facts
-from greedw_p2p.pending.member import MemberJob, MemberPhase
-from greedw_p2p.pending.origin import OriginJob
-from greedw_p2p.pending.publication import Publication
-from greedw_p2p.pending.withdrawal import Withdrawal
-from greedw_p2p.pending.worker import PendingWorker
+from greedw_p2p.cluster.pending import analyst, member, worker
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending import events as ev
+from greedw_p2p.cluster.pending.answers import Answers
+from greedw_p2p.cluster.pending.facts import Facts
+from greedw_p2p.cluster.pending.member import MemberJob, MemberPhase
+from greedw_p2p.cluster.pending.origin import OriginJob
+from greedw_p2p.cluster.pending.publication import Publication
+from greedw_p2p.cluster.pending.withdrawal import Withdrawal
+from greedw_p2p.cluster.pending.worker import PendingWorker
 from greedw_p2p.testing.mutants.mutant import Mutant, Patch, patch_attribute
 from greedw_p2p.wire.pending_messages import Analysis
 

@@ -5,13 +5,13 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.executor.events import WorkerExited
-from greedw_p2p.executor.job_executor import JobExecutor
+from greedw_p2p.cluster.executor.events import WorkerExited
+from greedw_p2p.cluster.executor.job_executor import JobExecutor
+from greedw_p2p.cluster.node.consensus.leading import Leading
+from greedw_p2p.cluster.node.events import AttemptFinished
+from greedw_p2p.cluster.node.open_entry import OpenEntry
+from greedw_p2p.cluster.node.state_sync.replicas import ReplicaChecker
 from greedw_p2p.ids import StateDigest
-from greedw_p2p.node.consensus.leading import Leading
-from greedw_p2p.node.events import AttemptFinished
-from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.node.state_sync.replicas import ReplicaChecker
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
 # pyright: reportPrivateUsage=false

@@ -4,9 +4,9 @@ from typing import Final
 
 import msgspec
 
+from greedw_p2p.cluster.log.entry import Entry
+from greedw_p2p.cluster.log.proposer import BallotPhase, Proposer, ReceivedPromise
 from greedw_p2p.ids import Ballot, MemberId, NodeId
-from greedw_p2p.log.entry import Entry
-from greedw_p2p.log.proposer import BallotPhase, Proposer, ReceivedPromise
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 
 # pyright: reportPrivateUsage=false

@@ -3,16 +3,16 @@
 from collections.abc import Iterable
 from typing import Final
 
+from greedw_p2p.cluster.log import succession
+from greedw_p2p.cluster.log.durable import DurableState, Succession
+from greedw_p2p.cluster.log.succession import Incarnations, SuccessionBallot
+from greedw_p2p.cluster.node.context import Context
+from greedw_p2p.cluster.node.recovery import proposer, recovery, reincarnation
+from greedw_p2p.cluster.node.recovery.proposer import RecoveryProposer
+from greedw_p2p.cluster.node.recovery.reincarnation import Reincarnation
+from greedw_p2p.cluster.node.stats import stall_reason
 from greedw_p2p.config import Config
 from greedw_p2p.ids import MemberId
-from greedw_p2p.log import succession
-from greedw_p2p.log.durable import DurableState, Succession
-from greedw_p2p.log.succession import Incarnations, SuccessionBallot
-from greedw_p2p.node.context import Context
-from greedw_p2p.node.recovery import proposer, recovery, reincarnation
-from greedw_p2p.node.recovery.proposer import RecoveryProposer
-from greedw_p2p.node.recovery.reincarnation import Reincarnation
-from greedw_p2p.node.stats import stall_reason
 from greedw_p2p.testing.mutants.mutant import Mutant, Patch, combine_patches, patch_attribute
 
 # pyright: reportPrivateUsage=false

@@ -3,22 +3,22 @@
 from collections.abc import Sequence
 from typing import Final
 
-from greedw_p2p.executor.attempt_executor import AttemptExecutor
+from greedw_p2p.cluster.executor.attempt_executor import AttemptExecutor
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
+from greedw_p2p.cluster.log.ledger import Ledger
+from greedw_p2p.cluster.node.consensus.voting import Voting
+from greedw_p2p.cluster.node.effects import ApplyResult, CommitResult
+from greedw_p2p.cluster.node.open_entry import OpenEntry
+from greedw_p2p.cluster.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.ids import NodeId, StateDigest
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.log.ledger import Ledger
-from greedw_p2p.node.consensus.voting import Voting
-from greedw_p2p.node.effects import ApplyResult, CommitResult
-from greedw_p2p.node.open_entry import OpenEntry
-from greedw_p2p.node.state_sync.catch_up import StateCatchUp
 from greedw_p2p.plan import planner
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares import allocation
+from greedw_p2p.plan.view import Speed
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem, SimAttempt, SimStripe
 from greedw_p2p.testing.data_plane import SimDataPlane
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
-from greedw_p2p.view import Speed
 from greedw_p2p.wire.messages import Ack, SnapshotOffer
 
 # pyright: reportPrivateUsage=false

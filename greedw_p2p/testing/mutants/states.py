@@ -4,18 +4,18 @@ from typing import Final
 
 import msgspec
 
-from greedw_p2p.executor.attempt_executor import AttemptExecutor
-from greedw_p2p.executor.committed_state import CommittedState, PendingSave
-from greedw_p2p.executor.reports import SnapshotSaved
-from greedw_p2p.executor.request_queue import WorkerQueue, _QueuedRequest
-from greedw_p2p.executor.requests import Request, SaveSnapshot, TrainSegment
-from greedw_p2p.executor.solo_training import SoloTraining
+from greedw_p2p.cluster.executor.attempt_executor import AttemptExecutor
+from greedw_p2p.cluster.executor.committed_state import CommittedState, PendingSave
+from greedw_p2p.cluster.executor.reports import SnapshotSaved
+from greedw_p2p.cluster.executor.request_queue import WorkerQueue, _QueuedRequest
+from greedw_p2p.cluster.executor.requests import Request, SaveSnapshot, TrainSegment
+from greedw_p2p.cluster.executor.solo_training import SoloTraining
+from greedw_p2p.cluster.node.consensus import voting
+from greedw_p2p.cluster.node.consensus.voting import Voting
+from greedw_p2p.cluster.node.effects import ApplyResult
+from greedw_p2p.cluster.node.recovery.lost_state import LostStateMonitor
+from greedw_p2p.cluster.node.state_sync.replicas import ReplicaChecker
 from greedw_p2p.ids import EntryId, StateDigest
-from greedw_p2p.node.consensus import voting
-from greedw_p2p.node.consensus.voting import Voting
-from greedw_p2p.node.effects import ApplyResult
-from greedw_p2p.node.recovery.lost_state import LostStateMonitor
-from greedw_p2p.node.state_sync.replicas import ReplicaChecker
 from greedw_p2p.testing.mutants.executor import crashing_workers
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
 from greedw_p2p.testing.process import ProcessCoroutine, SimProcess

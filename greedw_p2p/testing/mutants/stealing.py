@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from greedw_p2p.cluster.node.scheduling.stealing import AbortStealingAttempt, Action, WorkStealing
 from greedw_p2p.ids import MemberId
-from greedw_p2p.node.scheduling.stealing import AbortStealingAttempt, Action, WorkStealing
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
 from greedw_p2p.testing.share import SimShare

@@ -4,16 +4,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from greedw_p2p.cluster.executor.attempt_executor import AttemptExecutor
+from greedw_p2p.cluster.executor.shares import ShareKey
+from greedw_p2p.cluster.node.consensus import attempts
+from greedw_p2p.cluster.node.consensus.attempt_plan import deal_of
+from greedw_p2p.cluster.node.effects import BeginAttempt
+from greedw_p2p.description.passes.costs import Deal
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.executor.attempt_executor import AttemptExecutor
-from greedw_p2p.executor.shares import ShareKey
-from greedw_p2p.node.consensus import attempts
-from greedw_p2p.node.consensus.attempt_plan import deal_of
-from greedw_p2p.node.effects import BeginAttempt
-from greedw_p2p.passes.costs import Deal
+from greedw_p2p.plan.view import View
 from greedw_p2p.testing.mutants.mutant import Mutant, combine_patches, patch_attribute
 from greedw_p2p.testing.texts.conditions import PROFILE
-from greedw_p2p.view import View
 from greedw_p2p.wire.messages import Start
 
 # pyright: reportPrivateUsage=false

@@ -6,20 +6,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
-from greedw_p2p.testing.whole_run_hosts import SOUND_SCRIPT
-from greedw_p2p.whole_runs import failing_hosts, host, origin, turns
-from greedw_p2p.whole_runs.failing_hosts import FailingHosts
-from greedw_p2p.whole_runs.placement import Concern, HostLoads
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs import failing_hosts, host, origin, turns
+from greedw_p2p.cluster.whole_runs.failing_hosts import FailingHosts
+from greedw_p2p.cluster.whole_runs.placement import Concern, HostLoads
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
     HostedAttempt,
     HostPhase,
     RunOrder,
 )
-from greedw_p2p.whole_runs.sent_run import HostTrial, SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import HostTrial, SentPhase, SentRun
+from greedw_p2p.ids import JobId, NodeId
+from greedw_p2p.testing.mutants.mutant import Mutant, patch_attribute
+from greedw_p2p.testing.whole_run_hosts import SOUND_SCRIPT
 
 # pyright: reportPrivateUsage=false
 

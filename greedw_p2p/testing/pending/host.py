@@ -8,15 +8,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending import events as ev
+from greedw_p2p.cluster.pending.facts import Facts, LogPlace
+from greedw_p2p.cluster.pending.node import JobEffects, PendingNode
 from greedw_p2p.config import Member
 from greedw_p2p.description.program_settings import ProgramFindings
 from greedw_p2p.errors import Cause
 from greedw_p2p.ids import NO_CONTENT, Incarnation, JobId, MemberId, NodeId
-from greedw_p2p.log.history import RunState
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.facts import Facts, LogPlace
-from greedw_p2p.pending.node import JobEffects, PendingNode
 from greedw_p2p.plan.mode_records import StepTime
 from greedw_p2p.testing.pending.oracle import check_refusers, require
 from greedw_p2p.testing.pending.world import SECOND_US, World, findings_of, spec_of

@@ -2,11 +2,11 @@
 
 from collections import Counter
 
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending.facts import LogPlace
 from greedw_p2p.config import Config, config_for_job
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending.facts import LogPlace
 
 
 class PendingViolationError(Exception):

@@ -12,8 +12,8 @@ import random
 from functools import partial
 from typing import Final
 
+from greedw_p2p.cluster.pending.facts import LogPlace
 from greedw_p2p.ids import NodeId
-from greedw_p2p.pending.facts import LogPlace
 from greedw_p2p.testing.pending.host import Defect, PendingHost
 from greedw_p2p.testing.pending.oracle import PendingViolationError, require
 from greedw_p2p.testing.pending.script import SimRole, SimScript

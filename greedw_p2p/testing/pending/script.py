@@ -3,11 +3,11 @@
 from enum import Enum, auto
 from typing import Final
 
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.pending import events as ev
+from greedw_p2p.cluster.pending.facts import LogPlace
+from greedw_p2p.cluster.pending.origin import OriginPhase, OriginStatus
 from greedw_p2p.ids import NO_CONTENT, JobId
-from greedw_p2p.log.history import RunState
-from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.facts import LogPlace
-from greedw_p2p.pending.origin import OriginPhase, OriginStatus
 from greedw_p2p.testing.pending.host import ANALYSIS_NOTE, PendingHost
 from greedw_p2p.testing.pending.oracle import require
 from greedw_p2p.testing.pending.world import SECOND_US, STEPS, World

@@ -7,6 +7,8 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Final
 
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.pending.facts import LogPlace
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.mode import ExecutionMode
@@ -14,8 +16,6 @@ from greedw_p2p.description.program_settings import ProgramFindings, ProgramSett
 from greedw_p2p.description.spec import JobSizes, JobSpec
 from greedw_p2p.description.tasks import OwnUpdates, ProgramTask
 from greedw_p2p.ids import NO_CONTENT, Incarnation, JobId, NodeId
-from greedw_p2p.log.history import RunState
-from greedw_p2p.pending.facts import LogPlace
 from greedw_p2p.plan.fold import genesis_view
 from greedw_p2p.testing.pending.oracle import PendingOracle
 

@@ -5,12 +5,12 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.ids import NodeId
-from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.node import effects
+from greedw_p2p.plan.view import View
 from greedw_p2p.testing.cluster import FaultHooks, SimCluster
 from greedw_p2p.testing.host import SimHost
-from greedw_p2p.view import View
 
 WARM_UP_ROUNDS: Final = 20
 

@@ -4,10 +4,11 @@ import functools
 import random
 from typing import Final
 
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.limits import TICK_US
-from greedw_p2p.node import effects, events
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem
 from greedw_p2p.testing.cluster import FORMATION_TIMEOUT_US, SimCluster
 from greedw_p2p.testing.connections import BULK
@@ -19,7 +20,6 @@ from greedw_p2p.testing.steady.host import SteadyHost
 from greedw_p2p.testing.steady.network import PROBES, SharedNetwork
 from greedw_p2p.testing.steady.transfers import PiecewiseTransfers
 from greedw_p2p.testing.transfers import Transfers
-from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import ProbeChunk
 
 LATENCY: Final = NetworkOptions(delay_us_min=200, delay_us_max=600, jitter_us_max=200)

@@ -2,14 +2,14 @@
 
 import msgspec
 
-from greedw_p2p.executor import events as work
+from greedw_p2p.cluster.executor import events as work
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.ids import MemberId, NodeId
-from greedw_p2p.node import effects
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.reduction.parts import MetricSums, SumMetadata
 from greedw_p2p.testing.attempt import BulkItem, SimAttempt
 from greedw_p2p.testing.data_plane import BulkHost, BulkWorker, SimDataPlane
 from greedw_p2p.testing.steady.device import Device, PassTime
-from greedw_p2p.view import RoundReport
 
 
 class SteadyDataPlane(SimDataPlane):

@@ -8,7 +8,7 @@ import random
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from greedw_p2p.passes.costs import Deal, ShareWork
+from greedw_p2p.description.passes.costs import Deal, ShareWork
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.testing.steady.conditions import SteadyConditions
 

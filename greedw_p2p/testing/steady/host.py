@@ -5,13 +5,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from greedw_p2p.cluster.executor.reports import Report, ShareTimed
+from greedw_p2p.cluster.log.entry import EntryKind
+from greedw_p2p.cluster.node import effects, events
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.executor.reports import Report, ShareTimed
 from greedw_p2p.ids import NodeId, StateDigest
-from greedw_p2p.log.entry import EntryKind
-from greedw_p2p.node import effects, events
 from greedw_p2p.plan.costs.retention import retained_results
 from greedw_p2p.plan.mode_records import StepTime
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.testing.attempt import AttemptKey, BulkItem
 from greedw_p2p.testing.cluster_services import ClusterServices
 from greedw_p2p.testing.host import SimHost
@@ -24,7 +25,6 @@ from greedw_p2p.testing.steady.network import PROBES, SharedNetwork
 from greedw_p2p.testing.steady.process import SteadyProcess
 from greedw_p2p.testing.steady.sampler import SimSampler
 from greedw_p2p.testing.worker import SimWorker
-from greedw_p2p.view import RoundReport
 from greedw_p2p.wire.messages import ProbeTiming
 
 SNAPSHOT_BYTES_PER_US: Final = 500

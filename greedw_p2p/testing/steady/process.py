@@ -3,8 +3,7 @@
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.executor.reports import (
+from greedw_p2p.cluster.executor.reports import (
     BucketReady,
     Computed,
     Report,
@@ -12,9 +11,10 @@ from greedw_p2p.executor.reports import (
     Stage,
     StageReached,
 )
-from greedw_p2p.executor.requests import Compute, FinishSegment, TrainSegment
+from greedw_p2p.cluster.executor.requests import Compute, FinishSegment, TrainSegment
+from greedw_p2p.description.passes.costs import ShareWork
+from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_CONTENT, StateDigest
-from greedw_p2p.passes.costs import ShareWork
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 from greedw_p2p.testing.arithmetic import BUCKETS
 from greedw_p2p.testing.memory import SimMemory

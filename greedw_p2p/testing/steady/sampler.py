@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from typing import Final
 
+from greedw_p2p.cluster.node.events import TrafficSeen
 from greedw_p2p.ids import NodeId
 from greedw_p2p.links.flows import ConnectionReading, FlowMeter
-from greedw_p2p.node.events import TrafficSeen
 from greedw_p2p.testing.connections import BULK
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.steady.network import SharedNetwork, SimFlow

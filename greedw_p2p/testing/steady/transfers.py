@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from greedw_p2p.node import effects
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.steady.host import SteadyHost
 from greedw_p2p.testing.transfers import CHANNEL, TransferRequest, Transfers

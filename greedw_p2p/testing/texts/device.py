@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from itertools import groupby
 from typing import Final
 
+from greedw_p2p.description.passes.costs import Deal
+from greedw_p2p.description.passes.meter import WorkMeter
+from greedw_p2p.description.passes.regrouping import StepSizes
 from greedw_p2p.description.program_settings import Regrouping
-from greedw_p2p.passes.costs import Deal
-from greedw_p2p.passes.meter import WorkMeter
-from greedw_p2p.passes.regrouping import StepSizes
 from greedw_p2p.reduction.parts import UnitRun
 from greedw_p2p.testing.steady.device import Computation, Device, PassTime
 from greedw_p2p.testing.texts.conditions import TextFleet

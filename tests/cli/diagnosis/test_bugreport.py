@@ -18,10 +18,10 @@ from greedw_cli.diagnosis.redaction import REMOVED, Redactor
 from greedw_daemon.cluster.invites import InviteStore
 from greedw_daemon.cluster.setup import found_cluster
 from greedw_daemon.cluster.state_dir import StateDir
+from greedw_p2p.cluster.invitation import Invitation, format_token
 from greedw_p2p.config import Address
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ClusterId
-from greedw_p2p.invitation import Invitation, format_token
 
 ADDRESSES = (Address("192.0.2.14", 7946), Address("2001:db8::1", 1))
 
@@ -86,7 +86,7 @@ def test_report_is_written_without_a_daemon_and_never_overwrites_a_file(
 PATCHING = """
 import os, time
 from greedw_daemon.system.patch_table import publish_patches
-from greedw_p2p import patches
+from greedw_p2p.compute import patches
 earlier = patches.replace(time, "sleep", None)
 publish_patches()
 patches.replace(time, "sleep", None).restore()

@@ -5,7 +5,7 @@ import pytest
 from greedw_cli.diagnosis.findings import Verdict
 from greedw_cli.diagnosis.links import link_findings, port_finding
 from greedw_daemon.network.link_check import LinkCheckResult, PeerLink
-from greedw_p2p.explain.responses import RateStatus
+from greedw_p2p.plan.explain.responses import RateStatus
 
 ADDRESS = "192.0.2.14:7946"
 RATE = RateStatus(940.0, "traffic", 3000)

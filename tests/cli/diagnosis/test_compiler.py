@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from greedw_cli.diagnosis import compiler
-from greedw_p2p.program_errors import ProgramError, UnsuitableDeviceError, wrap_user_errors
+from greedw_p2p.compute.program_errors import ProgramError, UnsuitableDeviceError, wrap_user_errors
 
 
 def add_program(path, script):
@@ -73,7 +73,7 @@ def test_up_warns_in_one_line_and_succeeds(tmp_path):
 )
 def test_compiler_error_leaves_only_this_machine_out(tmp_path, error, is_unsuitable):
     pytest.importorskip("torch")
-    from greedw_p2p.adapters.machine.script_device import naming_unsuitable_device  # noqa: PLC0415
+    from greedw_p2p.scripts.machine.script_device import naming_unsuitable_device  # noqa: PLC0415
 
     with (
         pytest.raises(ProgramError) as raised,

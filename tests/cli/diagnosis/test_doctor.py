@@ -29,7 +29,7 @@ from greedw_cli.diagnosis.requirements import socket_finding, time_finding, work
 from greedw_daemon.network import service_detection
 from greedw_daemon.network.link_check import LinkCheckResult, PeerLink
 from greedw_p2p.errors import Exit
-from greedw_p2p.explain.responses import RateStatus
+from greedw_p2p.plan.explain.responses import RateStatus
 from greedw_p2p.wire.codec import encode
 from greedw_p2p.wire.messages import RefusalCode, Refused
 

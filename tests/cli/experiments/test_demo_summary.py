@@ -11,7 +11,7 @@ from rich.console import Console
 from greedw_cli.experiments.demo_machines import Outage
 from greedw_cli.experiments.demo_screen import DemoOutcome, print_summary
 from greedw_cli.status_details import JobDetails, NodeDetails
-from greedw_p2p.log.audit_report import AuditReport
+from greedw_p2p.cluster.log.audit_report import AuditReport
 
 STATUS: dict[str, Any] = {
     "node": "1" * 32, "name": "lab-0", "incarnation": 1, "address": "", "cluster": "demo",

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from greedw_cli.files.file_kind import FileKind, kind_of
+from greedw_p2p.cluster.invitation import Invitation, format_token
 from greedw_p2p.config import Address
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ClusterId
-from greedw_p2p.invitation import Invitation, format_token
 
 Run = Callable[..., Any]
 

@@ -9,13 +9,13 @@ from greedw_cli.jobs.audit import audit_lines, other_job_lines
 from greedw_cli.jobs.job_text import RANKING
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.harness.cluster import LocalCluster
+from greedw_p2p.cluster.log.audit import AuditTrail, count_rounds
+from greedw_p2p.cluster.log.audit_report import AuditReport, audit
+from greedw_p2p.cluster.log.history import JobHistory, JobRecord, Rounds
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import Exit
 from greedw_p2p.ids import ContentDigest, EntryIndex, Incarnation, JobId, MemberId, NodeId
 from greedw_p2p.ids import StateDigest as Digest
-from greedw_p2p.log.audit import AuditTrail, count_rounds
-from greedw_p2p.log.audit_report import AuditReport, audit
-from greedw_p2p.log.history import JobHistory, JobRecord, Rounds
 from greedw_p2p.reduction.parts import Contribution
 from tests.support.forked_process import ForkedPopen
 from tests.support.specs import changed_spec, make_spec

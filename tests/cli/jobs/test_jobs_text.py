@@ -6,8 +6,8 @@ from greedw_cli.jobs.job_choice import choose_job
 from greedw_cli.jobs.job_table import job_lines, replica
 from greedw_cli.jobs.jobs import result_sentence
 from greedw_cli.jobs.progress import round_text
+from greedw_p2p.cluster.node.status import JobStatus
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import JobStatus
 
 Make = Callable[..., JobStatus]
 DIGEST = "7f3a9c0e5b11d2a4"

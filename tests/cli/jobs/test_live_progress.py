@@ -12,7 +12,7 @@ from greedw_cli.observation.status import status_lines
 from greedw_cli.status_details import JobDetails
 from greedw_cli.web.status_text import problems_of
 from greedw_daemon.events.feed import EventFeed
-from greedw_p2p.node.status import LiveStatus, ModeStatus
+from greedw_p2p.cluster.node.status import LiveStatus, ModeStatus
 from tests.support.cli.dashboard import answers_of, daemon, member, node, page_of
 
 MakeJob = Callable[..., JobDetails]

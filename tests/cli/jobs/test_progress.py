@@ -13,8 +13,8 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.history.totals import SmoothedLoss
+from greedw_p2p.cluster.node.status import ModeStatus
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.status import ModeStatus
 from tests.support.cli.dashboard import member
 from tests.support.statuses import status_with
 

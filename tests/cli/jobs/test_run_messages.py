@@ -21,11 +21,11 @@ from greedw_cli.jobs.time_text import machines_text
 from greedw_daemon.jobs.submissions import _notable_speedup
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.status import RankDetails
-from greedw_p2p.adapters.refusals.rank_advice import RankAdvice
+from greedw_p2p.cluster.node.status import JobStage
+from greedw_p2p.compute.program_errors import NeedsRanksError, ProgramError, StreamingError
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import Cause, DaemonError, JobRefusedError, with_hint
-from greedw_p2p.node.status import JobStage
-from greedw_p2p.program_errors import NeedsRanksError, ProgramError, StreamingError
+from greedw_p2p.scripts.refusals.rank_advice import RankAdvice
 from tests.support.cli.node_details import TIMING
 from tests.support.conventions.source_rules import ROOT, check
 from tests.support.statuses import job_with
@@ -38,11 +38,12 @@ RUN_SOURCES = {
         "jobs/jobs", "jobs/mode_text", "jobs/time_text", "waiting",
     ),
     "daemon/greedw_daemon": (
-        "control/job_calls", "jobs/**/*", "rank_process/**/*", "ranks/**/*", "runs/*", "worker/**/*"
+        "control/job_calls", "jobs/**/*", "ranks/**/*", "runs/*", "worker/**/*"
     ),
     "greedw_p2p": (
-        "adapters/**/*", "analysis/*", "interception/*", "loading/*", "pending/*", "programs/**/*",
-        "pytorch/**/*", "ranks/*", "shipping/*", "node/scheduling/refusals",
+        "scripts/**/*", "loading/*", "compute/analysis/*", "compute/interception/*",
+        "compute/programs/**/*", "compute/pytorch/**/*", "compute/shipping/*", "cluster/pending/*",
+        "cluster/ranks/*", "cluster/node/scheduling/refusals",
     ),
 }  # fmt: skip
 """The code whose texts a run prints. The commands that manage a cluster do speak of members."""

@@ -13,8 +13,8 @@ from greedw_cli.status_details import NodeDetails
 from greedw_cli.web.status_text import activity_of, headline_of
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.status import OwnProgress, RunStatus, WholeRunDetails
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.log.history import RunState
 from tests.support.cli.node_details import node
 from tests.support.statuses import status_with
 

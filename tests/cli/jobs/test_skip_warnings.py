@@ -6,7 +6,7 @@ from greedw_cli.jobs.job_table import job_lines
 from greedw_cli.jobs.jobs import result_sentence
 from greedw_cli.jobs.progress import WARNING_DELAY_S, SkipWarnings, round_text
 from greedw_cli.status_details import JobDetails
-from greedw_p2p.node.status import SkipStatus
+from greedw_p2p.cluster.node.status import SkipStatus
 
 Make = Callable[..., JobDetails]
 SKIP = SkipStatus("ValueError: boom", "round 5 was skipped: ValueError: boom (on a)")

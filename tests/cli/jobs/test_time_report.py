@@ -10,8 +10,8 @@ from greedw_cli.scripts import script_clock
 from greedw_daemon.history.job_timer import JobTimer, timing_of
 from greedw_daemon.runs.run_times import read_times, write_times
 from greedw_daemon.worker.run_queue import RunQueueWait
+from greedw_p2p.cluster.node.status import TimeBudget
 from greedw_p2p.description.mode import Reduction
-from greedw_p2p.node.status import TimeBudget
 from tests.support.cli.node_details import TIMING
 from tests.support.node.solo_training import SECOND_US, training
 

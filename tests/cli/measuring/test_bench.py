@@ -19,10 +19,10 @@ from greedw_cli.measuring.bench_results import (
 )
 from greedw_cli.measuring.bench_runs import AllReduceBench, BenchProgress
 from greedw_daemon.control.call import Call
+from greedw_p2p.cluster.node.stats.measurements import NodeMeasurement, RoundMeasurement
+from greedw_p2p.cluster.node.status import JobStatus
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.node.stats.measurements import NodeMeasurement, RoundMeasurement
-from greedw_p2p.node.status import JobStatus
 from tests.support.statuses import status_with
 
 Run = Callable[..., Any]

@@ -17,9 +17,9 @@ from greedw_cli.measuring.train_results import (
     idle_fractions,
     result_lines,
 )
+from greedw_p2p.cluster.node.stats.measurements import NodeMeasurement, RoundMeasurement
 from greedw_p2p.description.mode import Shares
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.stats.measurements import NodeMeasurement, RoundMeasurement
 
 SETTINGS = RunSettings(nodes=2, rounds=3, batch=64, seed=1, target=None, slow_all=None)
 RING = Variant("equal", "mnist-cnn", "ring", Shares.EQUAL, stealing=False, division=True)

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from greedw_p2p.compute.jobs.model_labels import ModelLabels
 from greedw_p2p.data.images.mnist import load_digits
 from greedw_p2p.data.language.texts import load_texts
-from greedw_p2p.jobs.model_labels import ModelLabels
 from tests.cli.trained_models import write_trained_model
 
 Run = Callable[..., Any]

@@ -20,8 +20,8 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.server import ControlServer
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.rpc.events import handle_events_call
+from greedw_p2p.cluster.node.effects import Severity
 from greedw_p2p.errors import Exit
-from greedw_p2p.node.effects import Severity
 
 Run = Callable[..., Any]
 WAIT_S = 20

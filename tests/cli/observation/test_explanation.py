@@ -17,8 +17,8 @@ from greedw_daemon.rpc.node_calls import NodeCalls
 from greedw_daemon.runtime import NodeRuntime
 from greedw_p2p.description.mode import PlanStyle
 from greedw_p2p.errors import Exit
-from greedw_p2p.explain.snapshot import ClusterSnapshot
-from greedw_p2p.view import View, Workload
+from greedw_p2p.plan.explain.snapshot import ClusterSnapshot
+from greedw_p2p.plan.view import View, Workload
 from tests.support.routers import view_behind_routers
 from tests.support.views import NBYTES, view_of
 

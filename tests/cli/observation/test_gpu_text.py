@@ -4,8 +4,8 @@ from greedw_cli.jobs.run_rows import run_rows, table_lines
 from greedw_cli.observation.status import labelled, status_lines
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.runs.status import GpuStatus, RunStatus, WholeRunDetails
-from greedw_p2p.log.history import RunState
-from greedw_p2p.whole_runs.records import GIB
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.whole_runs.records import GIB
 from tests.support.cli.dashboard import answers_of, daemon, node, page_of
 
 

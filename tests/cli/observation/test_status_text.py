@@ -10,9 +10,7 @@ from greedw_cli.observation.node_table import node_table
 from greedw_cli.observation.status import health_of, status_lines
 from greedw_cli.status_details import JobDetails, NodeDetails
 from greedw_daemon.history.totals import RoundTotals, SmoothedLoss, TimeBreakdown
-from greedw_p2p.description.mode import Reduction
-from greedw_p2p.ids import JobId, NodeId
-from greedw_p2p.node.status import (
+from greedw_p2p.cluster.node.status import (
     CheckpointStatus,
     EventStatus,
     HealthWarning,
@@ -22,6 +20,8 @@ from greedw_p2p.node.status import (
     NodeState,
     SkipStatus,
 )
+from greedw_p2p.description.mode import Reduction
+from greedw_p2p.ids import JobId, NodeId
 from tests.support.cli.node_details import member, node
 from tests.support.statuses import changed
 

@@ -12,7 +12,7 @@ from greedw_cli.observation.node_table import BY_KEY, COLUMNS, sort_members
 from greedw_cli.observation.top import TopScreen
 from greedw_cli.status_details import NodeDetails
 from greedw_daemon.control.client import ControlClient
-from greedw_p2p.node.status import MemberStatus, NodeState, TopologyStatus
+from greedw_p2p.cluster.node.status import MemberStatus, NodeState, TopologyStatus
 
 
 def member(name: str, **changes: Any) -> MemberStatus:

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from greedw_cli.observation.plan_text import draw_stripes, other_stripes_text
 from greedw_cli.observation.topology import plan_heading, prediction_text, topology_lines
+from greedw_p2p.cluster.node.status import ModeStatus
 from greedw_p2p.description.mode import PlanStyle
-from greedw_p2p.explain.responses import StripeStatus
-from greedw_p2p.node.status import ModeStatus
+from greedw_p2p.plan.explain.responses import StripeStatus
 from greedw_p2p.plan.trees.shape import TreeShape
 from greedw_p2p.testing.cluster import SimCluster
 from tests.support.cli.node_details import node

@@ -13,7 +13,7 @@ from greedw_cli.scripts.command.check_report import Absence, CheckReport
 from greedw_daemon.jobs.pending.records import FleetForecast, MachineForecast
 from greedw_daemon.jobs.replies import StepLimit
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.log.hand_over import remaining_us
+from greedw_p2p.cluster.log.hand_over import remaining_us
 
 S = 1_000_000
 COMMAND = b"train.py", b"a b"

@@ -15,9 +15,9 @@ from greedw_cli.scripts.command.background import start_script
 from greedw_cli.scripts.user_command import UserCommand
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.adapters.script_code.invocation import EntryPointKind, Invocation
-from greedw_p2p.programs.marked_lines import without_marks
-from greedw_p2p.shipping.launch import portable_variables
+from greedw_p2p.compute.programs.marked_lines import without_marks
+from greedw_p2p.compute.shipping.launch import portable_variables
+from greedw_p2p.scripts.script_code.invocation import EntryPointKind, Invocation
 from tests.scripts.conftest import WAIT_S
 
 
@@ -219,7 +219,7 @@ def has_ended(process):
 
 DRAWS = """
 import random, sys, numpy
-from greedw_p2p.adapters.running import seed_script
+from greedw_p2p.scripts.running import seed_script
 sys.path.append("site-packages")
 for _ in range(2):
     seed_script(1)
@@ -235,7 +235,7 @@ def test_scripts_random_numbers_do_not_depend_on_whether_libraries_were_imported
 
 
 HYDRA_RESULT = """
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.compute.program_errors import ProgramError
 class JobReturn:
     @property
     def return_value(self):

@@ -19,7 +19,7 @@ def _handler():
 
 
 def in_greedw(work):
-    module = {"__name__": "greedw_p2p.adapters.user_process.job_follower"}
+    module = {"__name__": "greedw_p2p.scripts.script_process.job_follower"}
     FunctionType((lambda call: call()).__code__, module)(work)
 
 

@@ -13,9 +13,9 @@ from greedw_cli.scripts.followed_job import FollowState, RemoteJob
 from greedw_daemon.runs.abandoned_jobs import is_job_abandoned
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.cluster.node.status import JobStage
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import JobStage
 
 JOB = "train-123456"
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from greedw_p2p import record
-from greedw_p2p.shipping.bundle import Bundle, pack, write
-from greedw_p2p.shipping.file_layout import LAYOUT_FILE, FileLayout, encoded
+from greedw_p2p.compute.shipping.bundle import Bundle, pack, write
+from greedw_p2p.compute.shipping.file_layout import LAYOUT_FILE, FileLayout, encoded
 from tests.support.landlock import HIDE_LANDLOCK, needs_landlock
 
 MEMBER = """
@@ -255,7 +255,7 @@ def test_member_without_landlock_refuses_a_project_that_it_sees(run, out, tmp_pa
     before = contents(out)
     code = f"""
         import os, sys
-        from greedw_p2p.program_errors import AdmissionError
+        from greedw_p2p.compute.program_errors import AdmissionError
         try:
             exec({MEMBER!r})
             os.system(f"cd {{sys.argv[1]}} && : > log.txt")
@@ -360,7 +360,7 @@ def test_restart_keeps_earlier_files_while_it_reads_a_submitted_one(run, out):
 @pytest.mark.filterwarnings("ignore:The `srun` command is available")
 def test_members_trainer_keeps_its_paths_and_reaches_no_service(tmp_path):
     lightning = pytest.importorskip("lightning.pytorch", reason="pip install lightning")
-    from greedw_p2p.adapters.frameworks.member_outputs import silence_lightning  # noqa: PLC0415
+    from greedw_p2p.scripts.frameworks.member_outputs import silence_lightning  # noqa: PLC0415
 
     class Service(lightning.loggers.Logger):
         name = version = "run"
@@ -400,7 +400,7 @@ def test_cuda_module_is_loaded_before_the_limits_apply(run, out, tmp_path, monke
 def test_large_memory_map_is_not_copied_and_loses_no_write(run, out):
     code = """
         import os, pickle, sys, numpy as np, pytest
-        from greedw_p2p.interception import memory_maps
+        from greedw_p2p.compute.interception import memory_maps
         os.chdir(sys.argv[1])
 
         def check_write(name, **options):

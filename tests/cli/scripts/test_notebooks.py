@@ -10,7 +10,7 @@ import pytest
 
 from greedw_cli.scripts.notebooks.script_file import write_script
 from greedw_cli.scripts.user_command import UserCommand
-from greedw_p2p.shipping.command_data import select_data
+from greedw_p2p.compute.shipping.command_data import select_data
 from tests.scripts.conftest import WAIT_S
 
 

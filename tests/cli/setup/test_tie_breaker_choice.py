@@ -5,7 +5,7 @@ import pytest
 from greedw_cli.setup.remote_hosts import JoinedNode
 from greedw_cli.setup.tie_breaker import default_holder, member_for
 from greedw_daemon.system.battery import has_battery
-from greedw_p2p.node.status import NodeState
+from greedw_p2p.cluster.node.status import NodeState
 from tests.support.cli.node_details import member, node
 
 MEMBERS = tuple(member(name, id=f"id-{name}") for name in ("attic", "tablet", "desk", "shed"))

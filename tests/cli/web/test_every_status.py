@@ -20,10 +20,10 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.diagnostic_calls import BottleneckReply, FindBottleneck
 from greedw_daemon.control.status import DaemonStatus
 from greedw_daemon.runs.status import OwnProgress, RankDetails, RunStatus, WholeRunDetails
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node import effects
+from greedw_p2p.cluster.node.status import JobStage, NodeState, NodeStatus, ReportedEvent
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node import effects
-from greedw_p2p.node.status import JobStage, NodeState, NodeStatus, ReportedEvent
 from greedw_p2p.testing.campaign import CampaignSpec
 from greedw_p2p.testing.memoization import memoized_plans
 from greedw_p2p.testing.profiles import PROFILES

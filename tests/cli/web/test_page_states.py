@@ -18,10 +18,10 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.curves import DIRECTORY, SUFFIX
 from greedw_daemon.runs.status import OwnProgress, RankDetails, RunStatus, WholeRunDetails
-from greedw_p2p.explain.link_load import NetworkPart
-from greedw_p2p.explain.responses import LimitStatus, LinkStatus, StripeStatus
-from greedw_p2p.log.history import RunState
-from greedw_p2p.node.status import ModeStatus, NodeState
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.node.status import ModeStatus, NodeState
+from greedw_p2p.plan.explain.link_load import NetworkPart
+from greedw_p2p.plan.explain.responses import LimitStatus, LinkStatus, StripeStatus
 from tests.support.cli.dashboard import LIMIT_S, answers_of, daemon, member, node, page_of
 
 MakeJob = Callable[..., JobDetails]

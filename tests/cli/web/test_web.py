@@ -19,8 +19,8 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.history.curves import JobCurves
 from greedw_daemon.system.durations import format_duration
-from greedw_p2p.node.effects import Severity
-from greedw_p2p.node.status import (
+from greedw_p2p.cluster.node.effects import Severity
+from greedw_p2p.cluster.node.status import (
     AdviceStatus,
     JobStage,
     ModeStatus,

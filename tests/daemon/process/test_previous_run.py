@@ -7,11 +7,11 @@ import pytest
 from greedw_daemon.cluster.state_dir import StateDir
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.process.previous_run import PreviousRun, listen_on_previous_port, previous_run
+from greedw_p2p.cluster.log.durable import DurableState
+from greedw_p2p.cluster.node.effects import Severity
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import EntryIndex, Incarnation, LineageId
-from greedw_p2p.log.durable import DurableState
-from greedw_p2p.node.effects import Severity
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from greedw_p2p.ids import NodeId
 from greedw_p2p.plan.plan import NodeUnits
 from greedw_p2p.plan.shares.allocation import allocate, makespan_ns, spans_for_attempt, split
-from greedw_p2p.view import Speed
+from greedw_p2p.plan.view import Speed
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(8))
 

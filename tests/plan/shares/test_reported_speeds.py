@@ -14,7 +14,7 @@ from greedw_p2p.plan.shares.reported_speeds import (
     implausible_reports,
     reported_speeds,
 )
-from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, View, ViewDelta, Workload
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(3))
 CONFIG = Config(

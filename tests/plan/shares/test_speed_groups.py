@@ -10,7 +10,7 @@ from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import Incarnation, NodeId
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.planner import make_plan
-from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, View, ViewDelta, Workload
 
 BATCH = 256
 FIXED_UNITS = 12

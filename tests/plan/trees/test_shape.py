@@ -1,7 +1,7 @@
 import pytest
 
 from greedw_p2p.plan.trees.shape import TreeShape, describe_shape, shape_of
-from greedw_p2p.view import Stripe, Tree
+from greedw_p2p.plan.view import Stripe, Tree
 
 
 def stripe(up: tuple[int, ...], down: tuple[int, ...] | None = None) -> Stripe:

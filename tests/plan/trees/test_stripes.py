@@ -15,7 +15,7 @@ from greedw_p2p.plan.prediction import loads_of
 from greedw_p2p.plan.stripe_selection import scored_candidates
 from greedw_p2p.plan.trees.baselines import BASELINES
 from greedw_p2p.plan.trees.stripes import even_stripes, separate_trees, striped_trees
-from greedw_p2p.view import Stripe, Workload
+from greedw_p2p.plan.view import Stripe, Workload
 from tests.plan.testbeds import LARGE, MEDIUM, SMALL, assert_valid_stripes, bed, cells_of, ids
 
 rates = st.integers(10, 2_000)

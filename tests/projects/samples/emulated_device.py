@@ -10,7 +10,7 @@ import sys
 import time
 from functools import cache, wraps
 
-from greedw_p2p.import_hooks import after_import
+from greedw_p2p.compute.import_hooks import after_import
 
 SAMPLE_S = 0.3
 REPORTED_SAMPLES = 160

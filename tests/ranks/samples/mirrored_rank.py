@@ -20,9 +20,9 @@ from rank_cases import network, numbers
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from greedw_daemon.rank_process.distributed import channel, hooks, usage
+from greedw_cli.scripts.rank_process.distributed import channel, hooks, usage
 from greedw_daemon.ranks.protocol import RankSettings
-from greedw_p2p.ranks.sums import SUM_BYTES_MAX, SumKind
+from greedw_p2p.cluster.ranks.sums import SUM_BYTES_MAX, SumKind
 
 SETTINGS = RankSettings(b"", "run", 0, ("a", "b"))
 events, open_counts, answers = [], [], threading.Event()

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import numpy as np
 
-from greedw_daemon.rank_process.files.start_records import HookSettings
+from greedw_cli.scripts.rank_start.start_records import HookSettings
 from greedw_daemon.ranks.connection import SumConnection
-from greedw_p2p.ranks.sums import RankUsage, SumKind
+from greedw_p2p.cluster.ranks.sums import RankUsage, SumKind
 from greedw_p2p.record import unpack
 
 scratch = Path(os.get_exec_path()[0]).parent

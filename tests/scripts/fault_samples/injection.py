@@ -15,13 +15,13 @@ from greedw_cli.scripts.followed_job import RemoteJob
 from greedw_cli.scripts.script_process import training_process
 from greedw_cli.scripts.script_process.pending_job import RemotePendingJob
 from greedw_cli.scripts.script_process.training_call import TrainingCall
-from greedw_p2p.adapters.user_process import own_loop
-from greedw_p2p.adapters.user_process import script_role as roles
-from greedw_p2p.adapters.user_process.job_follower import JobFollower
-from greedw_p2p.adapters.user_process.outdated_weights import OutdatedWeights
-from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.program_errors import ProgramError
+from greedw_p2p.scripts.script_process import own_loop
+from greedw_p2p.scripts.script_process import script_role as roles
+from greedw_p2p.scripts.script_process.job_follower import JobFollower
+from greedw_p2p.scripts.script_process.outdated_weights import OutdatedWeights
+from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
 
 ERRORS = {
     "daemon": partial(DaemonError, "injected", exit_code=Exit.NOT_RUNNING),

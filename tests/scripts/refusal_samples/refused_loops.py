@@ -10,7 +10,7 @@ import torch
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from torch.optim import lr_scheduler
 
-from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
+from greedw_p2p.scripts.script_process.local_training import LocalTrainingDetector
 
 
 class Stream(torch.utils.data.IterableDataset):

@@ -69,7 +69,7 @@ if "OWN_STEPS" in os.environ:
 
     fix_hand_over(step_s=60)
 if "GREEDW_MEMBER" not in os.environ:
-    from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+    from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
 
     observe(RemoteTraining, "__init__", observe_run)
 torch.manual_seed(0)

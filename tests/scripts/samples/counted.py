@@ -114,9 +114,11 @@ fix_speeds()
 fix_hand_over(step_s=0.5)
 PARTS = Path.cwd().parts
 PROCESS = PARTS[PARTS.index("programs") - 1] if "GREEDW_MEMBER" in os.environ else "script"
-count_calls("adapters.inputs.input_search", "InputSearch", "__init__", "search")
-count_calls("pytorch.offloading", "OffloadedTensors", "offload", "move")
-count_calls("pytorch.offloading", "OffloadedTensors", "restore", "move", lambda one: one._offloaded)
+count_calls("scripts.inputs.input_search", "InputSearch", "__init__", "search")
+count_calls("compute.pytorch.offloading", "OffloadedTensors", "offload", "move")
+count_calls(
+    "compute.pytorch.offloading", "OffloadedTensors", "restore", "move", lambda one: one._offloaded
+)
 if DEVICE != "cpu":
     is_small = "small-member" in OPTIONS and PROCESS == "gpu-small"
     limit = 12 if is_small else 17 if "full" in OPTIONS else 24

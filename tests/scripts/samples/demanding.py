@@ -6,7 +6,7 @@ import urllib.request
 import torch
 
 import greedw
-from greedw_p2p.program_errors import UnsuitableDeviceError
+from greedw_p2p.compute.program_errors import UnsuitableDeviceError
 
 MACHINE = os.environ.get("MACHINE")  # only daemons have it
 if MACHINE in os.environ.get("UNSUITABLE", "").split():

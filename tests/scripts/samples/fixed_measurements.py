@@ -34,7 +34,7 @@ def fix_hand_over(step_s=10):
     if "OWN_STEPS" not in os.environ or "GREEDW_MEMBER" in os.environ:
         return
     from greedw_cli.scripts.script_process.pending_job import RemotePendingJob  # noqa: PLC0415
-    from greedw_p2p.adapters.user_process import own_loop  # noqa: PLC0415
+    from greedw_p2p.scripts.script_process import own_loop  # noqa: PLC0415
 
     own_steps = int(os.environ["OWN_STEPS"])
     end_step = own_loop.StepTimer.end

@@ -178,7 +178,7 @@ def with_loop(model, loader):
 if "unlabeled" in OPTIONS:
     labels[100] = labels[113] = -100
 if "window" in OPTIONS:  # later than the examined samples, and in two batches of one step
-    from greedw_p2p.analysis import sample_scan
+    from greedw_p2p.compute.analysis import sample_scan
 
     sample_scan._FIRST_SAMPLES = sample_scan._POSITIONS_MAX = 64
     texts[108] = texts[112] = texts[116] = [3]

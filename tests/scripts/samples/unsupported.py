@@ -96,7 +96,7 @@ def optimizer_of(model):
 
 
 def patched_names():
-    registry = sys.modules.get("greedw_p2p.patches")
+    registry = sys.modules.get("greedw_p2p.compute.patches")
     return [one.target for one in registry.active()] if registry else []
 
 

@@ -19,8 +19,8 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.server import ControlServer
 from greedw_daemon.events.feed import EventFeed
 from greedw_daemon.rpc.events import handle_events_call
+from greedw_p2p.cluster.node.status import MemberStatus, NodeState, TopologyStatus
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.node.status import MemberStatus, NodeState, TopologyStatus
 
 LIMIT_S = 20.0
 

@@ -5,7 +5,13 @@ from typing import Any
 import msgspec
 
 from greedw_cli.status_details import NodeDetails
-from greedw_p2p.node.status import EdgeStatus, JobTiming, MemberStatus, NodeState, TopologyStatus
+from greedw_p2p.cluster.node.status import (
+    EdgeStatus,
+    JobTiming,
+    MemberStatus,
+    NodeState,
+    TopologyStatus,
+)
 
 TIMING = JobTiming(60, 100, 30, "desk", False, 10, 1_000, ("desk", "shed"), False, 7)
 

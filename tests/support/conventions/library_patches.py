@@ -1,4 +1,4 @@
-"""Finds assignments to a library's attributes that bypass ``greedw_p2p.patches``.
+"""Finds assignments to a library's attributes that bypass ``greedw_p2p.compute.patches``.
 
 The rule has no types. It recognizes a library by an import, a module parameter or an alias of
 these, and a replaced method by a value that is a function.

@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 import msgspec
 
+from greedw_p2p.cluster.log.audit import AuditTrail, count_rounds
+from greedw_p2p.cluster.log.history import JobRecord, RunState, RunSummary
 from greedw_p2p.description.progress import JobPhase
 from greedw_p2p.ids import EntryIndex, Incarnation, JobId, MemberId, NodeId
-from greedw_p2p.log.audit import AuditTrail, count_rounds
-from greedw_p2p.log.history import JobRecord, RunState, RunSummary
 from greedw_p2p.reduction.parts import Contribution
 from tests.daemon.checkpoint_victim import checkpoint_at
 

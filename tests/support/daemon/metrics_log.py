@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 
 from greedw_daemon.history.metrics_log import MetricsLog
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
 from greedw_p2p.description.optimizer_settings import ScheduleKind, ScheduleSettings
 from greedw_p2p.ids import Incarnation, JobId, MemberId, NodeId
-from greedw_p2p.log.entry import Entry, EntryKind
 from greedw_p2p.reduction.parts import Contribution, MetricSums
 from tests.daemon.checkpoint_victim import checkpoint_at
 from tests.support.specs import changed_spec

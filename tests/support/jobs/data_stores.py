@@ -9,13 +9,13 @@ from greedw_daemon.datasets.program_data import ProgramData
 from greedw_daemon.datasets.resolver import DataSetResolver
 from greedw_daemon.network.content import ContentClient
 from greedw_daemon.store.file_store import FileStore
+from greedw_p2p.cluster.node.effects import FetchData
+from greedw_p2p.cluster.node.events import DataMissing, DataNotFetched, Event
+from greedw_p2p.compute.shipping.manifest import DataManifest
 from greedw_p2p.errors import PeerError
 from greedw_p2p.ids import ContentDigest, JobId, NodeId
-from greedw_p2p.node.effects import FetchData
-from greedw_p2p.node.events import DataMissing, DataNotFetched, Event
 from greedw_p2p.record import digest, pack
-from greedw_p2p.shipping.manifest import DataManifest
-from tests.jobs.conftest import OTHER
+from tests.daemon.jobs.conftest import OTHER
 
 JOB: Final = JobId("job-1")
 

@@ -20,7 +20,7 @@ from greedw_daemon.store.entries import (
 from greedw_daemon.store.file_store import FileStore
 from greedw_daemon.store.local import LocalStore
 from greedw_p2p.ids import NodeId
-from tests.jobs.conftest import OTHER
+from tests.daemon.jobs.conftest import OTHER
 
 PROGRAM: Final = b"p" * 16
 RESULTS: Final = script_entry("job-1")

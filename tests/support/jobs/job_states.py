@@ -8,12 +8,12 @@ import msgspec
 
 from greedw_daemon.checkpoints import manifest
 from greedw_daemon.checkpoints.store import StoredCheckpoint
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
 from greedw_p2p.description.progress import JobState
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE, EntryId
-from greedw_p2p.log.checkpoint import Checkpoint
 from tests.daemon.checkpoint_victim import checkpoint_at
-from tests.jobs.conftest import JobHarness
+from tests.daemon.jobs.conftest import JobHarness
 
 
 def entry(number: int) -> EntryId:

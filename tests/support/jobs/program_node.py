@@ -4,12 +4,12 @@ from pathlib import Path
 
 from greedw_daemon.jobs.programs import ProgramDistributor, UploadPart
 from greedw_daemon.programs.files import ProgramFiles
+from greedw_p2p.cluster.node.effects import LoadJob
+from greedw_p2p.cluster.node.events import JobRefused
+from greedw_p2p.compute.shipping.bundle import Bundle, digest_of, pack
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.ids import NO_STATE
-from greedw_p2p.node.effects import LoadJob
-from greedw_p2p.node.events import JobRefused
-from greedw_p2p.shipping.bundle import Bundle, digest_of, pack
-from tests.jobs.conftest import HOLDER, FakeNode
+from tests.daemon.jobs.conftest import HOLDER, FakeNode
 
 
 def packed_of(source: str) -> bytes:

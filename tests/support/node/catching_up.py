@@ -3,9 +3,9 @@
 import itertools
 from collections.abc import Iterator
 
+from greedw_p2p.cluster.log.entry import Entry, EntryKind
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.log.entry import Entry, EntryKind
-from greedw_p2p.node import effects
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.wire.messages import Commit, ControlMessage

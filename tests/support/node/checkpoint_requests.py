@@ -1,7 +1,7 @@
 """Records the checkpoints that simulated hosts request."""
 
-from greedw_p2p.log.checkpoint import Checkpoint
-from greedw_p2p.node import effects
+from greedw_p2p.cluster.log.checkpoint import Checkpoint
+from greedw_p2p.cluster.node import effects
 from greedw_p2p.testing.cluster import FaultHooks, SimCluster
 from greedw_p2p.testing.host import SimHost
 

@@ -1,7 +1,7 @@
 """Forms simulated clusters, sets their speed and reads their audits."""
 
+from greedw_p2p.cluster.log.audit_report import AuditReport, audit
 from greedw_p2p.config import Address, secondary_name
-from greedw_p2p.log.audit_report import AuditReport, audit
 from greedw_p2p.testing.cluster import SimCluster
 from greedw_p2p.testing.profiles import SECOND
 

@@ -1,12 +1,12 @@
 """A simulated job that excludes a member with an unsuitable device."""
 
+from greedw_p2p.cluster.node.events import SubmitJob
+from greedw_p2p.compute.program_errors import UnsuitableDeviceError
 from greedw_p2p.description.mode import ExecutionMode, OpenChoice
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TrainingTask, UpdateRule
 from greedw_p2p.errors import Cause
 from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.node.events import SubmitJob
-from greedw_p2p.program_errors import UnsuitableDeviceError
 from greedw_p2p.testing.cluster import INITIAL_STATE, JOB_SIZES, SimCluster
 from greedw_p2p.testing.host import SimHost
 from greedw_p2p.testing.worker import measured_step_time

@@ -1,8 +1,8 @@
 """Queues jobs on a busy simulated cluster, and waits for their states."""
 
+from greedw_p2p.cluster.node.effects import Reply
+from greedw_p2p.cluster.node.status import JobStatus
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.effects import Reply
-from greedw_p2p.node.status import JobStatus
 from greedw_p2p.testing.cluster import SimCluster
 
 SECOND_US = 1_000_000

@@ -1,10 +1,10 @@
 """Clusters, step times and workloads for the choice of a job's execution mode."""
 
+from greedw_p2p.cluster.log.job_mode import choose_job_mode
 from greedw_p2p.config import Address, Config, Member
 from greedw_p2p.ids import Incarnation
-from greedw_p2p.log.job_mode import choose_job_mode
 from greedw_p2p.plan.mode_records import ModeName, ModeOptions, StepTime
-from greedw_p2p.view import Workload
+from greedw_p2p.plan.view import Workload
 from tests.support.views import node_id, view_of
 
 MS = 1_000_000

@@ -8,7 +8,7 @@ from greedw_p2p.links.cell import LinkCell
 from greedw_p2p.links.scale import code_of_cost
 from greedw_p2p.plan.fold import genesis_view, next_view
 from greedw_p2p.plan.mode import ModeEstimates, estimate_modes
-from greedw_p2p.view import RoundReport, View, ViewDelta, Workload
+from greedw_p2p.plan.view import RoundReport, View, ViewDelta, Workload
 
 NODES = tuple(NodeId(f"{number:032x}") for number in range(1, 9))
 TRAFFIC_OF_VIEWS = Workload(nbytes=800_000, solo_units=150)

@@ -1,9 +1,9 @@
 """Trains a program while its replica is replaced from snapshots."""
 
+from greedw_p2p.compute.snapshot import no_progress
 from greedw_p2p.loading.registry import open_replica
 from greedw_p2p.reduction.parts import HeldOutLoss
-from greedw_p2p.snapshot import no_progress
-from tests.programs.rounds import Rounds, snapshot_of
+from tests.compute.programs.rounds import Rounds, snapshot_of
 
 
 def replace_replica(rounds: Rounds) -> None:

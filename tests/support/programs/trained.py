@@ -11,12 +11,12 @@ import pytest
 
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.programs.files import ProgramFiles
+from greedw_p2p.compute.shipping.bundle import collect, digest_of, pack
 from greedw_p2p.description.program_settings import ProgramSettings
 from greedw_p2p.description.progress import JobState
-from greedw_p2p.shipping.bundle import collect, digest_of, pack
+from tests.compute.programs.conftest import MakeProgram
+from tests.compute.programs.rounds import Rounds, snapshot_of, spec_of
 from tests.daemon.checkpoint_victim import checkpoint_at
-from tests.programs.conftest import MakeProgram
-from tests.programs.rounds import Rounds, snapshot_of, spec_of
 
 Train = Callable[[str], Rounds]
 

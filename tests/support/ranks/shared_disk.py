@@ -15,13 +15,13 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from greedw_cli.scripts.supervisor.file_server.server import OriginServer, _outputs_of
 from greedw_cli.scripts.supervisor.rank_program import pack_command, rank_0_environment
 from greedw_cli.scripts.user_command import UserCommand
-from greedw_daemon.rank_process.files.server import OriginServer, _outputs_of
 from greedw_daemon.ranks import protocol
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.compute.shipping import bundle
 from greedw_p2p.disk_limit import publish_limit
-from greedw_p2p.shipping import bundle
 
 HIDING = ["unshare", "-rm", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"']
 PRELUDE = """\
@@ -142,7 +142,7 @@ def run(user, tmp_path_factory):
         for rank in range(ranks):
             settings = protocol.RankSettings(bytes(state), "run", rank, tuple("abc"[:ranks]))
             if rank:
-                member = [sys.executable, "-P", "-m", "greedw_daemon.rank_process.files.member"]
+                member = [sys.executable, "-P", "-m", "greedw_cli.scripts.member_supervisor.main"]
                 command = [*prefix, *member, directory, state / str(rank)]
                 options = {"cwd": state, "env": daemon_variables | member_variables}
             else:

@@ -4,12 +4,12 @@ from functools import partial
 
 import pytest
 
-from greedw_p2p.adapters.loaders.order_files import read_order
-from greedw_p2p.adapters.restart.start_state import load_start
-from greedw_p2p.adapters.session import ResumePoint, ScriptSession
-from greedw_p2p.adapters.user_process.order_guard import SCRIPT_ORDER
-from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
 from greedw_p2p.description.program_settings import OWN_STATE
+from greedw_p2p.scripts.loaders.order_files import read_order
+from greedw_p2p.scripts.restart.start_state import load_start
+from greedw_p2p.scripts.script_process.order_guard import SCRIPT_ORDER
+from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
+from greedw_p2p.scripts.session import ResumePoint, ScriptSession
 from tests.scripts import forked_jobs
 from tests.scripts.forked_jobs import ForkedJob, ForkedRun, in_fork, run_in_fork, train
 
@@ -55,7 +55,7 @@ def run_and_restart(package, arguments, *, job, own_steps, **options):
         patch.setattr(ForkedRun, "own_restart_path", lambda *_: str(checkpoint))
         if job != "handed over":  # the script has died before its loader's next draws
             patch.setattr(
-                "greedw_p2p.adapters.user_process.order_guard.append_order", lambda *_: None
+                "greedw_p2p.scripts.script_process.order_guard.append_order", lambda *_: None
             )
         run_in_fork(package, arguments, own_steps=own_steps, **options)
         if job == "of version 0.5":

@@ -5,7 +5,7 @@ import dataclasses
 import itertools
 from typing import get_args
 
-from greedw_p2p.adapters.user_process import script_role as roles
+from greedw_p2p.scripts.script_process import script_role as roles
 from tests.scripts.faulty_runs import Fault, Scenario
 
 OPERATION_IN_ROLE = {

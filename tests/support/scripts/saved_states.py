@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import torch
 
-from greedw_p2p.adapters.loaders.sample_orders import SamplerOrders
-from greedw_p2p.adapters.recipes.optimization import PeriodicScheduler
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.restart.checkpoint import ChangedAttributes, RestartCheckpoint
-from greedw_p2p.adapters.restart.script_changes import ScriptChanges
 from greedw_p2p.description.program_settings import ScriptSettings
+from greedw_p2p.scripts.loaders.sample_orders import SamplerOrders
+from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.restart.checkpoint import ChangedAttributes, RestartCheckpoint
+from greedw_p2p.scripts.restart.script_changes import ScriptChanges
 from tests.support.scripts.schedules import Delayed
 
 

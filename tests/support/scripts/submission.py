@@ -5,10 +5,10 @@ import multiprocessing
 
 import msgspec
 
-from greedw_p2p.adapters.member.script_thread import ScriptThread
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
+from greedw_p2p.compute.shipping.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
+from greedw_p2p.scripts.member.script_thread import ScriptThread
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary, ScriptLaunch
 from tests.scripts.conftest import WAIT_S
 
 

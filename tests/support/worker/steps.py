@@ -3,10 +3,10 @@
 import numpy as np
 
 from greedw_daemon.worker.messages import Report, TrainSegment
-from greedw_p2p.jobs.job import Gradient, Job, StateBytes
+from greedw_p2p.compute.jobs.job import Gradient, Job, StateBytes
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import MetricSums
-from tests.worker.conftest import InProcessJob
+from tests.daemon.worker.conftest import InProcessJob
 
 LONG_US = 3_600_000_000
 

@@ -13,9 +13,9 @@ import pytest
 from greedw_daemon.whole_runs.host import gpu_check
 from greedw_daemon.whole_runs.host.gpu_check import RepeatedGpuCheck, prepare_gpu_check
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_p2p.programs import gpu_probe
+from greedw_p2p.compute.programs import gpu_probe
+from greedw_p2p.compute.shipping.launch import LAUNCH_FILE, LaunchSettings
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.launch import LAUNCH_FILE, LaunchSettings
 
 HANG_S = 60
 STATE = """

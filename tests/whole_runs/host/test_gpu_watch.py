@@ -10,8 +10,7 @@ from greedw_daemon.system import gpus
 from greedw_daemon.system.gpu_reading import read_gpu
 from greedw_daemon.whole_runs.host import device_monitor
 from greedw_daemon.whole_runs.origin import gpu_requests
-from greedw_p2p.limits import MIB
-from greedw_p2p.whole_runs.gpu_watch import (
+from greedw_p2p.cluster.whole_runs.gpu_watch import (
     NOTICE_US,
     OUTDATED_US,
     RELEASE_US,
@@ -19,9 +18,10 @@ from greedw_p2p.whole_runs.gpu_watch import (
     GpuReading,
     GpuWatch,
 )
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import GIB, GpuUsage, HostDevice, HostReport
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import GIB, GpuUsage, HostDevice, HostReport
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase
+from greedw_p2p.limits import MIB
 from tests.support.nvidia_driver import driver as driver
 
 SECOND_US = 1_000_000

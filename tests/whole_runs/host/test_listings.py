@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.whole_runs.startup import sitecustomize
-from tests.environments.conftest import other_python
+from tests.daemon.programs.environments.conftest import other_python
 
 CLASSES = ["tulip", "daisy", "rosé", "aster", "lily", "iris"]
 LISTINGS = """\

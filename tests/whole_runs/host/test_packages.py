@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from greedw_daemon.programs.environments.cache import site_directory_of
+from greedw_p2p.compute.shipping.command_imports import CommandImports
+from greedw_p2p.compute.shipping.packages import PackageList
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.command_imports import CommandImports
-from greedw_p2p.shipping.packages import PackageList
-from tests.environments.conftest import index, install  # noqa: F401
+from tests.daemon.programs.environments.conftest import index, install  # noqa: F401
 
 
 @pytest.mark.slow

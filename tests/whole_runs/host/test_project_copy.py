@@ -46,10 +46,7 @@ from greedw_daemon.whole_runs.path_lists import (
     PathState,
     WholeCommand,
 )
-from greedw_p2p.record import pack
-from greedw_p2p.shipping import bundle
-from greedw_p2p.shipping.manifest import DataManifest, ManifestFile, hash_file
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
     Ending,
@@ -57,6 +54,9 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
+from greedw_p2p.compute.shipping import bundle
+from greedw_p2p.compute.shipping.manifest import DataManifest, ManifestFile, hash_file
+from greedw_p2p.record import pack
 from tests.support.project_trees import LIST, NAMES, SOURCE, Editor, Node, files_of, read_tree
 
 ORIGIN, HOST = "a" * 32, "b" * 32

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from greedw_cli.jobs.data_digests import DataDigests
 from greedw_daemon.store.packs import extent_of, locate
 from greedw_daemon.whole_runs.origin import next_submission
+from greedw_p2p.compute.shipping.manifest import DataStream, FileContent, hash_file
 from greedw_p2p.disk_limit import publish_limit
-from greedw_p2p.shipping.manifest import DataStream, FileContent, hash_file
 from tests.support import deliveries
 
 TEXT = "weights " * 1000

@@ -7,8 +7,7 @@ import pytest
 from greedw_daemon.whole_runs.directories import SentFiles, sent_record_path
 from greedw_daemon.whole_runs.origin import run_history
 from greedw_daemon.whole_runs.origin.delivery_records import MissingResults, write_missing
-from greedw_p2p.limits import SWEEP_S
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.records import (
     AttemptId,
     AttemptOutcome,
     Ending,
@@ -16,7 +15,8 @@ from greedw_p2p.whole_runs.records import (
     StoredBytes,
     Submission,
 )
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
+from greedw_p2p.limits import SWEEP_S
 
 OLDEST_S = 1000
 OUTCOMES = {

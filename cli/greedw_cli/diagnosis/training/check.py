@@ -36,8 +36,8 @@ from greedw_daemon.configuration.settings import collect_raw_settings, read_sett
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.worker.hosting.process import worker_environment
 from greedw_daemon.worker.resources import resolve_threads
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.errors import ConfigError, DaemonError
-from greedw_p2p.log.history import RunState
 
 Report = Callable[[Finding], None]
 

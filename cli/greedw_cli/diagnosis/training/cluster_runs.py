@@ -22,10 +22,10 @@ from greedw_daemon.control.client import ControlClient
 from greedw_daemon.control.diagnostic_calls import AuditJob
 from greedw_daemon.history.curves import DIRECTORY as METRICS_DIRECTORY
 from greedw_daemon.runs.directory import RunDirectory
+from greedw_p2p.cluster.node.status import JobStatus
 from greedw_p2p.config import is_secondary_name
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.node.status import JobStatus
 
 _TIMEOUT_S: Final = 60.0
 _METRICS_TIMEOUT_S: Final = 5.0

@@ -20,8 +20,8 @@ import msgspec
 
 from greedw_cli.diagnosis.training.processes import error_text
 from greedw_daemon.system.nvidia import query_nvidia
+from greedw_p2p.compute.programs.gpu_memory import free_and_total_bytes
 from greedw_p2p.errors import ConfigError, DaemonError
-from greedw_p2p.programs.gpu_memory import free_and_total_bytes
 
 _T = TypeVar("_T")
 
@@ -116,9 +116,9 @@ def _driver_version() -> str:
 
 
 def _serve(name: str) -> None:
-    from greedw_p2p.programs.host import ProgramHost  # noqa: PLC0415 - only in the monitor
-    from greedw_p2p.pytorch.devices import select_device  # noqa: PLC0415
-    from greedw_p2p.pytorch.tensors import torch  # noqa: PLC0415
+    from greedw_p2p.compute.programs.host import ProgramHost  # noqa: PLC0415 - only in the monitor
+    from greedw_p2p.compute.pytorch.devices import select_device  # noqa: PLC0415
+    from greedw_p2p.compute.pytorch.tensors import torch  # noqa: PLC0415
 
     warnings: list[str] = []
     host = ProgramHost(name, warn=warnings.append)

@@ -19,7 +19,7 @@ from greedw_cli.diagnosis.training.device_monitor import DeviceMonitor
 from greedw_cli.diagnosis.training.processes import child_process, error_text, stderr_lines
 from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.worker.hosting.process import ProcessExit
-from greedw_p2p.programs.device_turn import TURNS_VARIABLE
+from greedw_p2p.compute.programs.device_turn import TURNS_VARIABLE
 
 SCRIPT: Final = Path(__file__).with_name("script.py")
 RUN_NAME: Final = "greedw-doctor"

@@ -21,8 +21,8 @@ from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.system.change_waiter import ChangeWaiter
+from greedw_p2p.cluster.log.history import UNCOUNTED_STEPS
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.log.history import UNCOUNTED_STEPS
 
 _UNANSWERED_S: Final = 10.0
 

@@ -36,12 +36,16 @@ from greedw_daemon.system.gpus import (
 from greedw_daemon.system.standard_input import has_input, substitute_input
 from greedw_daemon.system.user_session import outliving_logout
 from greedw_daemon.whole_runs.directories import SentFiles
-from greedw_p2p.adapters.machine.offline import OFFLINE_VARIABLES
+from greedw_p2p.compute.programs.marked_lines import MARK_START, LineKind, accept_marks, marked
+from greedw_p2p.compute.shipping.command_imports import CommandImports, own_search_path
+from greedw_p2p.compute.shipping.project_files import marked_project
+from greedw_p2p.compute.shipping.start_variables import (
+    DEFAULT_HASH_SEED,
+    HASH_SEED,
+    with_start_variables,
+)
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.programs.marked_lines import MARK_START, LineKind, accept_marks, marked
-from greedw_p2p.shipping.command_imports import CommandImports, own_search_path
-from greedw_p2p.shipping.project_files import marked_project
-from greedw_p2p.shipping.start_variables import DEFAULT_HASH_SEED, HASH_SEED, with_start_variables
+from greedw_p2p.scripts.machine.offline import OFFLINE_VARIABLES
 
 POLL_S: Final = 0.05
 """Interval at which a script's output is copied."""

@@ -28,9 +28,9 @@ from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.system.terminal_text import plain
 from greedw_daemon.whole_runs.directories import HostedFiles, read_host_queue
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.compute.programs.marked_lines import without_marks
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.log.history import RunState
-from greedw_p2p.programs.marked_lines import without_marks
 
 _TAIL_BYTES: Final = 8_192
 _TAIL_LINES: Final = 20

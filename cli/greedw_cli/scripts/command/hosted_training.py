@@ -38,10 +38,10 @@ from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.status import RunStatus
 from greedw_daemon.whole_runs.directories import HostedFiles
+from greedw_p2p.compute.programs.marked_lines import accept_marks
+from greedw_p2p.compute.shipping.hosted_scripts import HOST_VARIABLE
 from greedw_p2p.errors import DaemonError, Exit, GreedwError
-from greedw_p2p.programs.marked_lines import accept_marks
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.hosted_scripts import HOST_VARIABLE
 
 _QUORUM_POLL_S: Final = 0.5
 _KILLED: Final = -signal.SIGKILL, 128 + signal.SIGKILL

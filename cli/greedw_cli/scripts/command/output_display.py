@@ -13,7 +13,7 @@ from rich.cells import cell_len
 
 from greedw_cli.console import fitted_to_row, terminal_size
 from greedw_daemon.system.terminal_text import plain
-from greedw_p2p.programs.marked_lines import MARK_START, MARKED_LINE, LineKind
+from greedw_p2p.compute.programs.marked_lines import MARK_START, MARKED_LINE, LineKind
 
 _LINE_BYTES_MAX: Final = 2**16
 _BAR_ROWS_MAX: Final = 64

@@ -9,10 +9,10 @@ from typing import Annotated, Final, NamedTuple
 import typer
 
 from greedw_cli.console import print_stderr
-from greedw_daemon.rank_process.distributed.launch_commands import parse_launcher
-from greedw_daemon.rank_process.launching.orders import LAUNCHER_MARK
+from greedw_cli.scripts.rank_start.launch_commands import parse_launcher
+from greedw_cli.scripts.rank_start.orders import LAUNCHER_MARK
+from greedw_p2p.cluster.ranks.records import WORLD_SIZE_MAX, RankOptions
 from greedw_p2p.limits import NAME_CHARS_MAX
-from greedw_p2p.ranks.records import WORLD_SIZE_MAX, RankOptions
 
 _PANEL: Final = "Scripts for torchrun or Accelerate"
 _ALL: Final = "all"

@@ -58,10 +58,10 @@ from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.script_files import ScriptFiles
 from greedw_daemon.runs.status import RunStatus
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.description.program_settings import OWN_STATE, ScriptSettings
 from greedw_p2p.description.spec import STEPS_MAX
 from greedw_p2p.errors import Cause, DaemonError, Exit
-from greedw_p2p.log.history import RunState
 from greedw_p2p.record import unpack
 
 

@@ -30,8 +30,8 @@ from greedw_cli.slurm.tasks import run_task
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.whole_runs.directories import RUN_MARK, sent_run_ids
+from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.log.history import RunState
 
 _WHOLE_PANEL: Final = "On other machines"
 

@@ -11,12 +11,12 @@ from contextlib import chdir, suppress
 from pathlib import Path
 from typing import Final
 
+from greedw_cli.scripts.rank_start.source_tree import SourceTree, last_name
 from greedw_cli.scripts.user_command import UserCommand
-from greedw_daemon.rank_process.source_tree import SourceTree, last_name
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.compute.shipping.command_imports import CommandImports
 from greedw_p2p.data.input_files import read_regular
 from greedw_p2p.limits import SOURCE_BYTES_MAX
-from greedw_p2p.shipping.command_imports import CommandImports
 
 _FURTHER_GPU: Final = re.compile(r"(\S+=)?cuda:[1-9]\d*")
 _DEVICE_CALLS: Final = frozenset({"cuda", "device", "set_device", "to"})

@@ -30,9 +30,9 @@ from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.run_events import ScriptExited
 from greedw_daemon.whole_runs.origin.command_text import masked_line
+from greedw_p2p.compute.notebook_cells import NOTEBOOK_SUFFIX
+from greedw_p2p.compute.shipping.start_variables import encode_start_variables
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
-from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
-from greedw_p2p.shipping.start_variables import encode_start_variables
 
 _QUORUM_WAIT_S: Final = 5.0
 """Time that a machine gets to reach the other members after it has started or woken up."""

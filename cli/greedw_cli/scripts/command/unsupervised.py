@@ -9,9 +9,9 @@ from greedw_cli.console import print_stderr
 from greedw_cli.jobs.program_environment import interpreter_for
 from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_daemon.runs.record import RunRecord
+from greedw_p2p.compute.shipping.project_files import marked_project
 from greedw_p2p.errors import StateDirError, with_hint
 from greedw_p2p.limits import KIB
-from greedw_p2p.shipping.project_files import marked_project
 
 _RUN_BYTES: Final = 160 * KIB
 """The space for a run's record, its emergency space, and the files that its processes share."""

@@ -13,8 +13,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
-from greedw_p2p import patches
-from greedw_p2p.notebook_cells import cell_at
+from greedw_p2p.compute import patches
+from greedw_p2p.compute.notebook_cells import cell_at
 
 FIELD: Final = re.compile(
     r"(?P<escape>\$\$|\{\{|\}\})|\{(?P<expression>[^{}]+)\}"

@@ -10,9 +10,9 @@ import msgspec
 
 from greedw_cli.scripts.notebooks.cells import CellTranslator
 from greedw_p2p.atomic_files import replacing
+from greedw_p2p.compute.notebook_cells import CELL_MARKER
 from greedw_p2p.data.input_files import read_regular
 from greedw_p2p.limits import NOTEBOOK_BYTES_MAX
-from greedw_p2p.notebook_cells import CELL_MARKER
 
 _PRELUDE: Final = """\
 import greedw_cli.scripts.notebooks.runtime as _notebook

@@ -11,10 +11,10 @@ import psutil
 from greedw_cli.scripts.check_result import CheckResult
 from greedw_cli.scripts.execution import CommandExecution
 from greedw_daemon.worker.process.script_isolation import make_writes_private
+from greedw_p2p.compute.interception.caches import private_hub_login
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.project_files import marked_project
 from greedw_p2p.errors import Exit
-from greedw_p2p.interception.caches import private_hub_login
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.project_files import marked_project
 
 
 def keep_files_unchanged(execution: CommandExecution, script: str) -> None:

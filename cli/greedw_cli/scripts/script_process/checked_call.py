@@ -20,13 +20,13 @@ from greedw_cli.scripts.script_process.training_call import TrainingCall
 from greedw_daemon.control.job_calls import ForecastCheck
 from greedw_daemon.jobs.pending.records import FleetForecast
 from greedw_daemon.system.clock import process_age_s
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
-from greedw_p2p.adapters.user_process.failures import OUTAGE_S_MAX, describe
-from greedw_p2p.adapters.user_process.script_job import PendingJob
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.shipping.hosted_scripts import script_machine
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.scripts.script_process.failures import OUTAGE_S_MAX, describe
+from greedw_p2p.scripts.script_process.script_job import PendingJob
 
 _POLL_S: Final = 0.1
 _LATE_MEMBERS_S: Final = 20.0

@@ -9,10 +9,10 @@ from contextlib import AbstractContextManager
 from typing import Final
 
 from greedw_cli.scripts.execution import CommandExecution
-from greedw_p2p.program_errors import is_out_of_memory
-from greedw_p2p.programs.device_turn import DEVICE_TURN, TURNS_VARIABLE
-from greedw_p2p.programs.marked_lines import write_message
-from greedw_p2p.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.program_errors import is_out_of_memory
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN, TURNS_VARIABLE
+from greedw_p2p.compute.programs.marked_lines import write_message
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
 
 _REPORT_AFTER_S: Final = 30.0
 """A shorter wait is usually for a step of the script's own worker."""
@@ -81,7 +81,7 @@ class DeviceSharing:
     def _open(self) -> None:
         # A process without a model imports only the standard library.
         from greedw_daemon.system.shared_file import open_shared_file  # noqa: PLC0415
-        from greedw_p2p.programs.weight_file import USERS_FILE, WEIGHT_FILE  # noqa: PLC0415
+        from greedw_p2p.compute.programs.weight_file import USERS_FILE, WEIGHT_FILE  # noqa: PLC0415
 
         state_dir = self._execution.path.parents[2]
         DEVICE_TURN.open(state_dir, self._report, self._wait_in_queue)

@@ -14,8 +14,12 @@ from greedw_cli.scripts.script_process.submission import batch_of
 from greedw_daemon.checkpoints.own_weights import OwnWeightFiles, OwnWeights
 from greedw_daemon.checkpoints.store import CheckpointStore
 from greedw_daemon.history.job_history import stored_status_entries
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.restart.start_state import optimizer_state_of
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.pytorch.export.live_weights import arrays_of_model
+from greedw_p2p.compute.pytorch.state.program_optimizer import OPTIMIZER
+from greedw_p2p.compute.pytorch.state.state_tree import encode_tree
+from greedw_p2p.compute.pytorch.tensor_io import array_of
+from greedw_p2p.compute.snapshot import SnapshotContent
 from greedw_p2p.description.kinds import MICRO_BATCH, PROGRAM
 from greedw_p2p.description.mode import ExecutionMode
 from greedw_p2p.description.program_settings import ProgramFindings, ProgramSettings
@@ -23,12 +27,8 @@ from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.description.spec import EPOCHS_MAX, JobSpec
 from greedw_p2p.description.tasks import OwnUpdates, ProgramTask
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, JobId
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.pytorch.export.live_weights import arrays_of_model
-from greedw_p2p.pytorch.state.program_optimizer import OPTIMIZER
-from greedw_p2p.pytorch.state.state_tree import encode_tree
-from greedw_p2p.pytorch.tensor_io import array_of
-from greedw_p2p.snapshot import SnapshotContent
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.restart.start_state import optimizer_state_of
 
 
 def describe_training(recipe: Recipe, run: JobId, program: str, step: int) -> JobState:

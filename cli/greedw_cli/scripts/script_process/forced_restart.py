@@ -16,15 +16,15 @@ from greedw_cli.scripts.execution import CommandExecution
 from greedw_cli.scripts.followed_job import RemoteJob
 from greedw_cli.scripts.script_process.training_call import changes_path
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.restart.checkpoint import RestartCheckpoint
-from greedw_p2p.adapters.restart.own_states import restore_unused_parts
-from greedw_p2p.adapters.restart.script_changes import apply_changes
-from greedw_p2p.adapters.restart.start_state import place_moments
-from greedw_p2p.adapters.user_process.failures import describe
-from greedw_p2p.adapters.user_process.kept_states import KeptState
-from greedw_p2p.adapters.user_process.outdated_weights import OutdatedWeights
-from greedw_p2p.adapters.user_process.script_errors import belongs_to_script
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.restart.checkpoint import RestartCheckpoint
+from greedw_p2p.scripts.restart.own_states import restore_unused_parts
+from greedw_p2p.scripts.restart.script_changes import apply_changes
+from greedw_p2p.scripts.restart.start_state import place_moments
+from greedw_p2p.scripts.script_process.failures import describe
+from greedw_p2p.scripts.script_process.kept_states import KeptState
+from greedw_p2p.scripts.script_process.outdated_weights import OutdatedWeights
+from greedw_p2p.scripts.script_process.script_errors import belongs_to_script
 
 RESTARTED: Final = (
     "greedw had to restart it after a failure. To use the other machines again: greedw stop, and "

@@ -44,25 +44,25 @@ from greedw_daemon.runs.directory import RunDirectory
 from greedw_daemon.runs.run_output import store_alone_reason
 from greedw_daemon.system.measurements import available_bytes
 from greedw_daemon.system.proc_files import anonymous_rss_bytes, peak_rss_bytes
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
-from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
-from greedw_p2p.adapters.user_process.failures import (
+from greedw_p2p.cluster.log.hand_over import LOADING_US, is_worth_loading, is_worthwhile
+from greedw_p2p.cluster.log.history import OwnSteps
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.shipping.exclusions import IgnoredUseError
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.shipping.script_files import ScriptUse
+from greedw_p2p.description.program_settings import ScriptSettings
+from greedw_p2p.errors import DaemonError, Exit, StateDirError
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.scripts.refusals.rank_advice import RANK_ADVICE
+from greedw_p2p.scripts.script_process.failures import (
     OUTAGE_S_MAX,
     FailureKind,
     ScriptFailure,
     describe,
     kind_of,
 )
-from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
-from greedw_p2p.description.program_settings import ScriptSettings
-from greedw_p2p.errors import DaemonError, Exit, StateDirError
-from greedw_p2p.log.hand_over import LOADING_US, is_worth_loading, is_worthwhile
-from greedw_p2p.log.history import OwnSteps
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.shipping.exclusions import IgnoredUseError
-from greedw_p2p.shipping.hosted_scripts import script_machine
-from greedw_p2p.shipping.script_files import ScriptUse
+from greedw_p2p.scripts.script_process.shared_objects import SharedObjects
 
 _CALL_TIMEOUT_S: Final = 10.0
 _INTERVAL_S: Final = 0.5
@@ -100,7 +100,7 @@ class WantedWorker(Enum):
 
 
 class RemotePendingJob:
-    """Implements :class:`greedw_p2p.adapters.user_process.script_job.PendingJob`."""
+    """Implements :class:`greedw_p2p.scripts.script_process.script_job.PendingJob`."""
 
     def __init__(
         self, directory: RunDirectory, update: PendingUpdate, steps: int, notices: PendingNotices

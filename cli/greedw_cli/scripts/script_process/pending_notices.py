@@ -19,8 +19,8 @@ from greedw_cli.waiting import WaitLine
 from greedw_daemon.jobs.pending.records import Forecast, PendingStatus
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.adapters.user_process.alone_reasons import NOT_FASTER, TOO_SHORT
-from greedw_p2p.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
+from greedw_p2p.scripts.script_process.alone_reasons import NOT_FASTER, TOO_SHORT
 
 _NO_QUORUM: Final = (
     "the cluster has no quorum without {names}. Start or reconnect the other machines, which then "

@@ -25,14 +25,14 @@ from greedw_daemon.runs.directory import (
     PREEMPTION_SIGNALS,
     RunDirectory,
 )
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
-from greedw_p2p.adapters.restart.start_state import save_start
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.programs.model_file import ModelFile
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.program_settings import ScriptSettings
 from greedw_p2p.errors import DaemonError, GreedwError
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.model_file import ModelFile
-from greedw_p2p.snapshot import Snapshot
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary, with_kept_steps
+from greedw_p2p.scripts.restart.start_state import save_start
 
 PLAIN_SUFFIX: Final = ".pt"
 """Suffix of a plain loop's checkpoint, which greedw itself writes and loads."""

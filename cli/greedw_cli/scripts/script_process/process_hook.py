@@ -24,31 +24,31 @@ from greedw_cli.scripts.script_input import use_attached_input
 from greedw_cli.scripts.script_process.device_sharing import DeviceSharing
 from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
 from greedw_daemon.system.patch_table import publish_patches
-from greedw_p2p import patches
-from greedw_p2p.adapters import running
-from greedw_p2p.adapters.libraries.library_imports import ImportWatcher
-from greedw_p2p.adapters.libraries.pytorch_variables import (
+from greedw_p2p.compute import patches
+from greedw_p2p.compute.import_hooks import after_import, before_import, remove_hooks_of
+from greedw_p2p.compute.program_errors import NeedsRanksError, ProgramError
+from greedw_p2p.compute.programs.seeding import use_real_entropy
+from greedw_p2p.compute.shipping.file_access import FileRecorder, start_recording
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.shipping.start_variables import own_start_variables
+from greedw_p2p.errors import GreedwError
+from greedw_p2p.scripts import running
+from greedw_p2p.scripts.libraries.library_imports import ImportWatcher
+from greedw_p2p.scripts.libraries.pytorch_variables import (
     PYTORCH_SWITCHES,
     assigned_pytorch_variables,
 )
-from greedw_p2p.adapters.machine.device_use import FirstDeviceUse, claim_before_first_model
-from greedw_p2p.adapters.refusals.rank_support import is_missing_launcher
-from greedw_p2p.adapters.script_code.invocation import EntryPointKind, Invocation, is_installed
-from greedw_p2p.adapters.session import ResumePoint, ScriptSession
-from greedw_p2p.adapters.user_process.local_training import LocalTrainingDetector
-from greedw_p2p.errors import GreedwError
-from greedw_p2p.import_hooks import after_import, before_import, remove_hooks_of
-from greedw_p2p.program_errors import NeedsRanksError, ProgramError
-from greedw_p2p.programs.seeding import use_real_entropy
-from greedw_p2p.shipping.file_access import FileRecorder, start_recording
-from greedw_p2p.shipping.hosted_scripts import script_machine
-from greedw_p2p.shipping.start_variables import own_start_variables
+from greedw_p2p.scripts.machine.device_use import FirstDeviceUse, claim_before_first_model
+from greedw_p2p.scripts.refusals.rank_support import is_missing_launcher
+from greedw_p2p.scripts.script_code.invocation import EntryPointKind, Invocation, is_installed
+from greedw_p2p.scripts.script_process.local_training import LocalTrainingDetector
+from greedw_p2p.scripts.session import ResumePoint, ScriptSession
 
 if TYPE_CHECKING:
     from greedw_cli.scripts.script_process.training_process import TrainingProcess
     from greedw_cli.scripts.submitted_files import SubmittedFiles
-    from greedw_p2p.adapters.recipes.recipe import Recipe
-    from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+    from greedw_p2p.scripts.recipes.recipe import Recipe
+    from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
 
 _START_EVENTS: Final = {
     "cpython.run_file": EntryPointKind.FILE,
@@ -427,7 +427,7 @@ class _CommandProcess:
 
 def _launcher_error(text: str) -> ProgramError:
     """Return the refusal of this process, a launcher. Ranks must match its number of processes."""
-    from greedw_daemon.rank_process.distributed import launch_commands  # noqa: PLC0415
+    from greedw_cli.scripts.rank_start import launch_commands  # noqa: PLC0415
 
     try:
         launch = launch_commands.parse_launcher([launch_commands.PYTHON, *sys.orig_argv[1:]])

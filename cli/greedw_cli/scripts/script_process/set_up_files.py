@@ -13,11 +13,11 @@ from dataclasses import replace
 from typing import Final
 
 from greedw_cli.jobs.program_start import BUNDLED_BYTES_MAX, PackedProgram
-from greedw_p2p.adapters.inputs.open_files import LockKeeper
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.bundle import Bundle
+from greedw_p2p.compute.shipping.file_access import SYSTEM_DIRECTORIES, FileRecorder
 from greedw_p2p.limits import JOB_SOURCE_FILES_MAX
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.bundle import Bundle
-from greedw_p2p.shipping.file_access import SYSTEM_DIRECTORIES, FileRecorder
+from greedw_p2p.scripts.inputs.open_files import LockKeeper
 
 _EXEMPT_SUFFIXES: Final = (".py", ".ckpt", ".pt", ".pth", ".safetensors")
 """Checkpoints, and the source, which a job gets as the script runs it."""

@@ -9,8 +9,8 @@ from greedw_cli.waiting import WaitingClient
 from greedw_daemon.control import calls
 from greedw_daemon.control.client import ControlClient
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.adapters.user_process.failures import OUTAGE_S_MAX
 from greedw_p2p.errors import DaemonError
+from greedw_p2p.scripts.script_process.failures import OUTAGE_S_MAX
 
 _START_S_MAX: Final = 3600.0
 """The local worker repeats the set-up and computes several steps, possibly on a laptop's CPU."""

@@ -30,35 +30,35 @@ from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.replies import SubmissionReply
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, ScriptLaunch
-from greedw_p2p.adapters.recipes.sample_undo import dry_reading
-from greedw_p2p.adapters.restart.start_state import save_start
-from greedw_p2p.adapters.script_code.invocation import Invocation
-from greedw_p2p.adapters.script_code.own_code import is_own_module
-from greedw_p2p.errors import Cause, DaemonError, Exit, JobRefusedError
-from greedw_p2p.plan.mode_records import ModeName
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.record import pack
-from greedw_p2p.shipping.bundle import Bundle, collect
-from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.file_access import SYSTEM_DIRECTORIES, FileRecorder
-from greedw_p2p.shipping.launch import (
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.shipping.bundle import Bundle, collect
+from greedw_p2p.compute.shipping.declared_requirements import read_declaration
+from greedw_p2p.compute.shipping.file_access import SYSTEM_DIRECTORIES, FileRecorder
+from greedw_p2p.compute.shipping.launch import (
     LaunchSettings,
     is_secret_variable,
     portable_variables,
     referenced_variables,
 )
-from greedw_p2p.shipping.package_listing import list_packages
-from greedw_p2p.shipping.script_files import (
+from greedw_p2p.compute.shipping.package_listing import list_packages
+from greedw_p2p.compute.shipping.script_files import (
     ScriptSelection,
     ScriptUse,
     check_extra_paths,
     select_script_files,
 )
-from greedw_p2p.shipping.script_imports import script_imports
-from greedw_p2p.shipping.start_variables import START_VARIABLES
+from greedw_p2p.compute.shipping.script_imports import script_imports
+from greedw_p2p.compute.shipping.start_variables import START_VARIABLES
+from greedw_p2p.errors import Cause, DaemonError, Exit, JobRefusedError
+from greedw_p2p.plan.mode_records import ModeName
+from greedw_p2p.record import pack
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary, ScriptLaunch
+from greedw_p2p.scripts.recipes.sample_undo import dry_reading
+from greedw_p2p.scripts.restart.start_state import save_start
+from greedw_p2p.scripts.script_code.invocation import Invocation
+from greedw_p2p.scripts.script_code.own_code import is_own_module
 
 _SAMPLES_READ: Final = 16
 """Number of evenly spaced samples that are read to find the files of a data set."""

@@ -12,7 +12,7 @@ import psutil
 
 from greedw_cli.console import print_stderr
 from greedw_cli.scripts.execution import CommandExecution
-from greedw_p2p.programs.device_turn import LOCK_FILE
+from greedw_p2p.compute.programs.device_turn import LOCK_FILE
 
 
 def resume_workers(execution: CommandExecution) -> bool:

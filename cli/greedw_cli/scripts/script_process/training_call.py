@@ -38,21 +38,21 @@ from greedw_daemon.jobs.resumption import new_job_id
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import PREEMPTION_SIGNALS, RunDirectory
 from greedw_daemon.runs.run_output import store_alone_reason
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary, with_kept_steps
-from greedw_p2p.adapters.restart.own_states import expected_bytes
-from greedw_p2p.adapters.user_process.alone_reasons import UNSENT
-from greedw_p2p.adapters.user_process.failures import JOB_MAY_STAY, warning_on_failure
-from greedw_p2p.adapters.user_process.script_job import PendingJob
-from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
+from greedw_p2p.cluster.log.hand_over import LOADING_US
+from greedw_p2p.cluster.log.history import OwnSteps
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.pytorch.tensors import is_lazy
 from greedw_p2p.description.program_settings import OWN_STATE, REFERENCE_BYTES_MAX
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.hand_over import LOADING_US
-from greedw_p2p.log.history import OwnSteps
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.pytorch.tensors import is_lazy
 from greedw_p2p.record import pack
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary, with_kept_steps
+from greedw_p2p.scripts.restart.own_states import expected_bytes
+from greedw_p2p.scripts.script_process.alone_reasons import UNSENT
+from greedw_p2p.scripts.script_process.failures import JOB_MAY_STAY, warning_on_failure
+from greedw_p2p.scripts.script_process.script_job import PendingJob
+from greedw_p2p.scripts.script_process.shared_objects import SharedObjects
 
 _ASSUMED_START_S: Final = 60.0
 _START_S_MAX: Final = 300.0
@@ -111,7 +111,7 @@ def changes_path(directory: RunDirectory, result_offset: int) -> Path:
 
 
 class TrainingCall:
-    """Implements :class:`greedw_p2p.adapters.user_process.script_job.ScriptRun`."""
+    """Implements :class:`greedw_p2p.scripts.script_process.script_job.ScriptRun`."""
 
     is_check = False
     _pending_type = RemotePendingJob

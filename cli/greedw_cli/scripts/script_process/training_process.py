@@ -44,32 +44,32 @@ from greedw_daemon.control.job_calls import WithdrawPendingJob
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import CHECKPOINT_PREFIX, RunDirectory
 from greedw_daemon.runs.run_times import write_times
-from greedw_p2p.adapters.libraries.pytorch_variables import is_pytorch_variable
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.adapters.recipes.recipe_summary import RecipeSummary
-from greedw_p2p.adapters.refusals.rank_advice import RANK_ADVICE
-from greedw_p2p.adapters.restart.own_states import read_histories, restore_unused_parts
-from greedw_p2p.adapters.restart.script_changes import apply_changes
-from greedw_p2p.adapters.restart.start_state import load_start, stored_parameters
-from greedw_p2p.adapters.script_code.invocation import Invocation
-from greedw_p2p.adapters.session import ScriptSession
-from greedw_p2p.adapters.user_process.alone_reasons import EDITED, TOO_SHORT
-from greedw_p2p.adapters.user_process.failures import JOB_MAY_STAY, describe, warning_on_failure
-from greedw_p2p.adapters.user_process.remote_training import RemoteTraining
+from greedw_p2p.cluster.log.hand_over import LOADING_US
+from greedw_p2p.cluster.log.history import OwnSteps
+from greedw_p2p.cluster.node.status import JobStatus
+from greedw_p2p.compute.interception.audit_events import on_audit_event
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.pytorch.tensors import Tensor
+from greedw_p2p.compute.shipping.file_access import FileRecorder
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.shipping.launch import portable_variables
 from greedw_p2p.description.program_settings import OWN_STATE
 from greedw_p2p.disk_limit import limit_waits
 from greedw_p2p.errors import CheckpointError, DaemonError, Exit, GreedwError, StateDirError
 from greedw_p2p.ids import JobId
-from greedw_p2p.interception.audit_events import on_audit_event
-from greedw_p2p.log.hand_over import LOADING_US
-from greedw_p2p.log.history import OwnSteps
-from greedw_p2p.node.status import JobStatus
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.pytorch.tensors import Tensor
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.file_access import FileRecorder
-from greedw_p2p.shipping.hosted_scripts import script_machine
-from greedw_p2p.shipping.launch import portable_variables
+from greedw_p2p.scripts.libraries.pytorch_variables import is_pytorch_variable
+from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary
+from greedw_p2p.scripts.refusals.rank_advice import RANK_ADVICE
+from greedw_p2p.scripts.restart.own_states import read_histories, restore_unused_parts
+from greedw_p2p.scripts.restart.script_changes import apply_changes
+from greedw_p2p.scripts.restart.start_state import load_start, stored_parameters
+from greedw_p2p.scripts.script_code.invocation import Invocation
+from greedw_p2p.scripts.script_process.alone_reasons import EDITED, TOO_SHORT
+from greedw_p2p.scripts.script_process.failures import JOB_MAY_STAY, describe, warning_on_failure
+from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
+from greedw_p2p.scripts.session import ScriptSession
 
 
 class TrainingProcess:

@@ -13,12 +13,12 @@ from greedw_cli.scripts.execution import CommandExecution
 from greedw_cli.scripts.script_clock import write_alone_reason
 from greedw_daemon.runs import run_events
 from greedw_daemon.runs.directory import RunDirectory
-from greedw_p2p.adapters.user_process.failures import describe
+from greedw_p2p.cluster.log.history import UNCOUNTED_STEPS
+from greedw_p2p.compute.program_errors import NeedsRewriteError
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
 from greedw_p2p.errors import GreedwError, with_hint
-from greedw_p2p.log.history import UNCOUNTED_STEPS
-from greedw_p2p.program_errors import NeedsRewriteError
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.shipping.hosted_scripts import script_machine
+from greedw_p2p.scripts.script_process.failures import describe
 
 
 def report_undistributed(execution: CommandExecution, obstacle: Exception) -> None:

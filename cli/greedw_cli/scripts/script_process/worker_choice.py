@@ -16,9 +16,9 @@ from greedw_cli.scripts.local_worker import has_other_threads
 from greedw_daemon.jobs.pending.records import Forecast
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.measurements import available_bytes
-from greedw_p2p.adapters.member.admission import platform_of
-from greedw_p2p.adapters.recipes.recipe import Recipe
-from greedw_p2p.programs.device_turn import DEVICE_TURN, TURNS_VARIABLE
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN, TURNS_VARIABLE
+from greedw_p2p.scripts.member.admission import platform_of
+from greedw_p2p.scripts.recipes.recipe import Recipe
 
 _STEP_US_MIN: Final = 200_000
 _STATE_COPIES: Final = 4

@@ -19,8 +19,8 @@ from greedw_daemon.runs.output_recorder import OutputRecorder
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.termination import Termination
 from greedw_daemon.system.parent_death import die_with_parent
+from greedw_p2p.compute.programs.marked_lines import accept_marks
 from greedw_p2p.disk_limit import SUBJECTS, release_spares, set_aside
-from greedw_p2p.programs.marked_lines import accept_marks
 
 
 class CommandProcess:

@@ -56,14 +56,14 @@ from greedw_daemon.system.change_waiter import ChangeWaiter
 from greedw_daemon.system.clock import process_age_s
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.system.standard_input import is_input_withheld
-from greedw_p2p.adapters.libraries.library_imports import MODULES_MAX
-from greedw_p2p.adapters.libraries.pytorch_variables import PYTORCH_SWITCHES
+from greedw_p2p.compute.program_errors import format_names
+from greedw_p2p.compute.shipping.bundle import unpack as unpack_bundle
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
+from greedw_p2p.compute.shipping.start_variables import START_VARIABLES
 from greedw_p2p.errors import Exit, GreedwError, MalformedMessageError
 from greedw_p2p.ids import JobId
-from greedw_p2p.program_errors import format_names
-from greedw_p2p.shipping.bundle import unpack as unpack_bundle
-from greedw_p2p.shipping.hosted_scripts import script_machine
-from greedw_p2p.shipping.start_variables import START_VARIABLES
+from greedw_p2p.scripts.libraries.library_imports import MODULES_MAX
+from greedw_p2p.scripts.libraries.pytorch_variables import PYTORCH_SWITCHES
 
 _SCAN_INTERVAL_S: Final = 1.0
 _SCAN_PAUSE_FACTOR: Final = 500

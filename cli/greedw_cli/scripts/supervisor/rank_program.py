@@ -8,26 +8,27 @@ from pathlib import Path
 from greedw_cli.console import print_stderr
 from greedw_cli.jobs.program_start import PackedProgram, bundle_small_files
 from greedw_cli.scripts.command_variables import command_launch, withheld_credentials
+from greedw_cli.scripts.rank_files.homes import hidden_entry
+from greedw_cli.scripts.rank_files.paths import SharedPaths, version_of
+from greedw_cli.scripts.rank_start.environment import rank_environment
+from greedw_cli.scripts.rank_start.launch_commands import accelerate_defaults_path
+from greedw_cli.scripts.rank_start.launch_search import find_launches
+from greedw_cli.scripts.rank_start.orders import LAUNCHER_MARK
+from greedw_cli.scripts.rank_start.start_records import HookSettings, RankCommand
 from greedw_cli.scripts.user_command import UserCommand
-from greedw_daemon.rank_process.distributed.launch_commands import accelerate_defaults_path
-from greedw_daemon.rank_process.files.environment import rank_environment
-from greedw_daemon.rank_process.files.homes import hidden_entry
-from greedw_daemon.rank_process.files.paths import SharedPaths, version_of
-from greedw_daemon.rank_process.files.start_records import HookSettings, RankCommand
-from greedw_daemon.rank_process.launching.launch_search import find_launches
-from greedw_daemon.rank_process.launching.orders import LAUNCHER_MARK
 from greedw_daemon.ranks.protocol import RankSettings
 from greedw_daemon.runs.record import RunRecord
-from greedw_p2p.data.input_files import read_regular
-from greedw_p2p.limits import SETTINGS_BYTES_MAX
-from greedw_p2p.program_errors import ProgramError, format_name, format_names, shell_word
-from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.bundle import is_valid_name
-from greedw_p2p.shipping.command_data import named_paths, select_data
-from greedw_p2p.shipping.command_imports import CommandImports, optional_modules, own_search_path
-from greedw_p2p.shipping.declared_requirements import read_declaration
-from greedw_p2p.shipping.file_access import FileAccesses
-from greedw_p2p.shipping.file_layout import (
+from greedw_p2p.compute.program_errors import ProgramError, format_name, format_names, shell_word
+from greedw_p2p.compute.shipping.bundle import is_valid_name
+from greedw_p2p.compute.shipping.command_data import named_paths, select_data
+from greedw_p2p.compute.shipping.command_imports import (
+    CommandImports,
+    optional_modules,
+    own_search_path,
+)
+from greedw_p2p.compute.shipping.declared_requirements import read_declaration
+from greedw_p2p.compute.shipping.file_access import FileAccesses
+from greedw_p2p.compute.shipping.file_layout import (
     INSTALLED_PREFIX,
     METADATA_DIRECTORY,
     FileLayout,
@@ -37,10 +38,13 @@ from greedw_p2p.shipping.file_layout import (
     is_within,
     replace_prefix,
 )
-from greedw_p2p.shipping.imports import read_source
-from greedw_p2p.shipping.package_listing import list_packages, third_party_imports
-from greedw_p2p.shipping.packages import PackageList
-from greedw_p2p.shipping.script_files import ScriptSelection, ScriptUse, select_script_files
+from greedw_p2p.compute.shipping.imports import read_source
+from greedw_p2p.compute.shipping.package_listing import list_packages, third_party_imports
+from greedw_p2p.compute.shipping.packages import PackageList
+from greedw_p2p.compute.shipping.script_files import ScriptSelection, ScriptUse, select_script_files
+from greedw_p2p.data.input_files import read_regular
+from greedw_p2p.limits import SETTINGS_BYTES_MAX
+from greedw_p2p.record import pack, unpack
 
 
 def pack_command(record: RunRecord) -> PackedProgram:

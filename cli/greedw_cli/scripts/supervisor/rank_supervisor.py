@@ -20,11 +20,19 @@ from greedw_cli.jobs.jobs import PREPARE_TIMEOUT_S
 from greedw_cli.jobs.program_start import PackedProgram, upload_program
 from greedw_cli.jobs.rank_text import closing_lines, placement_text, recommendation
 from greedw_cli.scripts.interrupt_request import InterruptRequest
+from greedw_cli.scripts.rank_files.conflicts import CONFLICT_HINT
+from greedw_cli.scripts.rank_start.environment import command_processes, kill_command
+from greedw_cli.scripts.rank_start.launch_search import asks_for_launcher
+from greedw_cli.scripts.rank_start.orders import LaunchFiles, LaunchOrder
+from greedw_cli.scripts.rank_start.start_records import RankCommand
+from greedw_cli.scripts.rank_start.undo import undo_changes
+from greedw_cli.scripts.rank_start.undo_log import UndoError
 from greedw_cli.scripts.supervisor.command_process import (
     CommandProcess,
     exit_code_of,
     handle_sigterm,
 )
+from greedw_cli.scripts.supervisor.file_server.server import OriginServer
 from greedw_cli.scripts.supervisor.rank_program import (
     credentials_note,
     pack_command,
@@ -33,14 +41,6 @@ from greedw_cli.scripts.supervisor.rank_program import (
 from greedw_cli.scripts.user_command import UserCommand, start_error
 from greedw_cli.waiting import WaitingClient, WaitLine
 from greedw_daemon.control import calls
-from greedw_daemon.rank_process.files.conflicts import CONFLICT_HINT
-from greedw_daemon.rank_process.files.environment import command_processes, kill_command
-from greedw_daemon.rank_process.files.server import OriginServer
-from greedw_daemon.rank_process.files.start_records import RankCommand
-from greedw_daemon.rank_process.launching.launch_search import asks_for_launcher
-from greedw_daemon.rank_process.launching.orders import LaunchFiles, LaunchOrder
-from greedw_daemon.rank_process.launching.undo import undo_changes
-from greedw_daemon.rank_process.launching.undo_log import UndoError
 from greedw_daemon.ranks import protocol
 from greedw_daemon.ranks.connection import Connection
 from greedw_daemon.runs import run_events
@@ -48,9 +48,9 @@ from greedw_daemon.runs.directory import PREEMPTED_EXIT, RunDirectory
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.runs.status import RankDetails
 from greedw_daemon.runs.termination import GRACE_PERIOD_S, is_loader
+from greedw_p2p.cluster.log.history import RankStatus, RunState
+from greedw_p2p.compute.programs.marked_lines import without_marks
 from greedw_p2p.errors import DaemonError, Exit, GreedwError, StateDirError
-from greedw_p2p.log.history import RankStatus, RunState
-from greedw_p2p.programs.marked_lines import without_marks
 from greedw_p2p.record import pack, unpack
 
 _POLL_S: Final = 0.05

@@ -23,13 +23,13 @@ from greedw_cli.scripts.removed_files import ChangeJournal, restore_earlier_file
 from greedw_daemon.runs.tracer_pipe import TRACER_PIPE, end_tracing
 from greedw_daemon.system.file_tracing import FileTracer, allow_tracer
 from greedw_daemon.system.nvidia import load_cuda_module
+from greedw_p2p.compute.interception.caches import cache_directories
+from greedw_p2p.compute.interception.overlay import RestartOverlay
+from greedw_p2p.compute.programs.marked_lines import write_message
+from greedw_p2p.compute.shipping.file_access import is_library_path
+from greedw_p2p.compute.shipping.file_layout import is_below
+from greedw_p2p.compute.shipping.hosted_scripts import script_machine
 from greedw_p2p.errors import Exit
-from greedw_p2p.interception.caches import cache_directories
-from greedw_p2p.interception.overlay import RestartOverlay
-from greedw_p2p.programs.marked_lines import write_message
-from greedw_p2p.shipping.file_access import is_library_path
-from greedw_p2p.shipping.file_layout import is_below
-from greedw_p2p.shipping.hosted_scripts import script_machine
 
 _PROCEED: Final = b"1"
 
@@ -124,8 +124,8 @@ class _Tracing:
 
 def _continue_untraced(words: Sequence[str], error: OSError) -> None:
     """Permit only a command whose shell scripts do nothing but prepare and start one program."""
-    from greedw_daemon.rank_process.launching import shell_stages  # noqa: PLC0415 - rarely needed
-    from greedw_p2p.shipping.command_imports import CommandImports  # noqa: PLC0415
+    from greedw_cli.scripts.rank_start import shell_stages  # noqa: PLC0415 - rarely needed
+    from greedw_p2p.compute.shipping.command_imports import CommandImports  # noqa: PLC0415
 
     text = (
         "greedw cannot undo a restarted command's changes to earlier files, because ptrace fails "

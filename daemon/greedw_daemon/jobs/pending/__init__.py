@@ -1,1 +1,1 @@
-"""The I/O of pending jobs, whose protocol is in ``greedw_p2p.pending``."""
+"""The I/O of pending jobs, whose protocol is in ``greedw_p2p.cluster.pending``."""

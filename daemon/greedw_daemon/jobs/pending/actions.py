@@ -19,10 +19,10 @@ from greedw_daemon.jobs.pending.state_files import (
 from greedw_daemon.store.entries import script_entry
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending import events as ev
 from greedw_p2p.errors import DaemonError, DataSetError, PeerError
 from greedw_p2p.ids import JobId
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending import events as ev
 from greedw_p2p.wire.messages import JobExpected
 from greedw_p2p.wire.pending_messages import ScriptState
 

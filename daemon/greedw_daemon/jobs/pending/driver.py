@@ -25,18 +25,18 @@ from greedw_daemon.jobs.submissions import reply_for
 from greedw_daemon.store.entries import PACKED, program_entry
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.tasks import TaskSet
-from greedw_p2p.device_access.cluster_use import cluster_user, run_of, turn_before
+from greedw_p2p.cluster.device_access.cluster_use import cluster_user, run_of, turn_before
+from greedw_p2p.cluster.log.job_queue import has_turn, turn_id
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending import events as ev
+from greedw_p2p.cluster.pending.check_forecast import CheckForecast, bandwidth_mbit
+from greedw_p2p.cluster.pending.facts import LogPlace
+from greedw_p2p.cluster.pending.forecast import JobPlan
+from greedw_p2p.cluster.pending.node import JobEffects, PendingNode
+from greedw_p2p.cluster.pending.origin import OriginJob, OriginPhase, OriginStatus
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import ContentDigest, JobId, MemberId, NodeId
 from greedw_p2p.limits import QUEUE_LENGTH_MAX
-from greedw_p2p.log.job_queue import has_turn, turn_id
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending import events as ev
-from greedw_p2p.pending.check_forecast import CheckForecast, bandwidth_mbit
-from greedw_p2p.pending.facts import LogPlace
-from greedw_p2p.pending.forecast import JobPlan
-from greedw_p2p.pending.node import JobEffects, PendingNode
-from greedw_p2p.pending.origin import OriginJob, OriginPhase, OriginStatus
 from greedw_p2p.wire.pending_messages import JobOffer, JobPending, PendingJobLoaded
 
 

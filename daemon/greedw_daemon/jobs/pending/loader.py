@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from greedw_daemon.jobs.job_request import JobRequest
 from greedw_daemon.jobs.pending.services import PendingServices
+from greedw_p2p.cluster.pending import effects as fx
+from greedw_p2p.cluster.pending import events as ev
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.errors import DaemonError, with_hint
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import TEXT_CHARS_MAX
-from greedw_p2p.pending import effects as fx
-from greedw_p2p.pending import events as ev
 from greedw_p2p.wire.messages import JobExpected
 from greedw_p2p.wire.pending_messages import Analysis, LoadedJob
 

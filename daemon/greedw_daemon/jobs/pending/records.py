@@ -5,9 +5,9 @@ from typing import Annotated, Any
 import msgspec
 
 from greedw_daemon.jobs.replies import StepLimit, SubmissionReply
+from greedw_p2p.cluster.pending.events import SavedState as SavedState
 from greedw_p2p.errors import Cause
 from greedw_p2p.ids import Counter, JobIdField, NodeId
-from greedw_p2p.pending.events import SavedState as SavedState
 
 
 class PendingUpdate(msgspec.Struct, frozen=True):

@@ -9,11 +9,11 @@ from greedw_daemon.jobs.job_table import JobTable
 from greedw_daemon.jobs.submissions import JobSubmitter
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.worker.resources import has_spare_core
+from greedw_p2p.cluster.log.job_queue import has_turn
+from greedw_p2p.cluster.node.core import Node
+from greedw_p2p.cluster.pending.facts import Facts, LogPlace
 from greedw_p2p.config import Member
 from greedw_p2p.ids import JobId, MemberId
-from greedw_p2p.log.job_queue import has_turn
-from greedw_p2p.node.core import Node
-from greedw_p2p.pending.facts import Facts, LogPlace
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
 

@@ -9,9 +9,9 @@ from greedw_daemon.runs.directory import DIRECTORY
 from greedw_daemon.runs.script_files import OWN_STATE_PREFIX
 from greedw_daemon.store.entries import script_entry
 from greedw_daemon.store.local import LocalStore
+from greedw_p2p.compute.snapshot import PIECE_BYTES
 from greedw_p2p.errors import DataSetError, PeerError
 from greedw_p2p.ids import ContentDigest, JobId
-from greedw_p2p.snapshot import PIECE_BYTES
 from greedw_p2p.wire.pending_messages import ScriptState
 
 

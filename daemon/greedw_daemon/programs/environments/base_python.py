@@ -13,9 +13,9 @@ from uv import find_uv_bin
 
 from greedw_daemon.programs.environments.other_interpreter import interpreter_at
 from greedw_daemon.programs.environments.uv_process import BuildSteps
+from greedw_p2p.compute.shipping.distributions import Inventory
+from greedw_p2p.compute.shipping.interpreter import Interpreter
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.shipping.distributions import Inventory
-from greedw_p2p.shipping.interpreter import Interpreter
 
 _FIND_TIMEOUT_S: Final = 60.0
 

@@ -23,9 +23,9 @@ from greedw_daemon.programs.environments.demand import Demand
 from greedw_daemon.programs.environments.gpu_builds import gpu_extras, torch_build
 from greedw_daemon.programs.environments.installer import Installer
 from greedw_daemon.programs.environments.uv_process import BuildSteps
+from greedw_p2p.compute.shipping.distributions import PYTORCH, Inventory, name_of
 from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, Cause, DataSetError
 from greedw_p2p.limits import MIB
-from greedw_p2p.shipping.distributions import PYTORCH, Inventory, name_of
 from greedw_p2p.sizes import format_size
 
 _UNMET_FILE: Final = "unmet.txt"

@@ -16,9 +16,9 @@ from greedw_daemon.programs.environments.command_environment import CommandEnvir
 from greedw_daemon.programs.environments.demand import job_demand
 from greedw_daemon.programs.environments.gpu_builds import NvidiaGpus
 from greedw_daemon.programs.environments.other_interpreter import interpreter_at
+from greedw_p2p.compute.shipping.interpreter import Interpreter
+from greedw_p2p.compute.shipping.packages import PackageList, check_installed, read_package_list
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.shipping.interpreter import Interpreter
-from greedw_p2p.shipping.packages import PackageList, check_installed, read_package_list
 
 
 def _handle(request: BuildRequest) -> BuildReport:

@@ -23,8 +23,8 @@ from typing import Final
 
 import psutil
 
+from greedw_p2p.compute.program_errors import BASE_FILE
 from greedw_p2p.limits import MIB
-from greedw_p2p.program_errors import BASE_FILE
 
 ENVIRONMENTS_MAX: Final = 4
 """Number of environments that are kept, in addition to older ones that a process still uses."""

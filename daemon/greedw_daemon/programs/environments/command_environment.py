@@ -36,15 +36,15 @@ from greedw_daemon.programs.environments.gpu_builds import (
 )
 from greedw_daemon.programs.environments.other_interpreter import interpreter_at
 from greedw_daemon.programs.environments.uv_process import UvError
-from greedw_p2p.errors import Cause, DataSetError
-from greedw_p2p.shipping.accelerators import FRAMEWORK_CHOOSERS, FRAMEWORKS
-from greedw_p2p.shipping.distributions import PYTORCH, Inventory, name_of
-from greedw_p2p.shipping.interpreter import Interpreter
-from greedw_p2p.shipping.packages import (
+from greedw_p2p.compute.shipping.accelerators import FRAMEWORK_CHOOSERS, FRAMEWORKS
+from greedw_p2p.compute.shipping.distributions import PYTORCH, Inventory, name_of
+from greedw_p2p.compute.shipping.interpreter import Interpreter
+from greedw_p2p.compute.shipping.packages import (
     PackageList,
     missing_modules_error,
     replace_install_commands,
 )
+from greedw_p2p.errors import Cause, DataSetError
 
 _RETRY_S: Final = 3600.0
 """Time for which a failure to get the project's Python or PyTorch is not repeated."""

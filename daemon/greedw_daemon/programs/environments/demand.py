@@ -14,8 +14,8 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from greedw_daemon.programs.environments.gpu_builds import NvidiaGpus, for_this_machine
-from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
-from greedw_p2p.shipping.packages import Package, PackageList, Pin
+from greedw_p2p.compute.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
+from greedw_p2p.compute.shipping.packages import Package, PackageList, Pin
 
 
 @dataclass(frozen=True, slots=True)

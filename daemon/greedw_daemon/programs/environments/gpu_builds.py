@@ -17,7 +17,7 @@ from packaging.version import Version
 
 from greedw_daemon.system.gpus import is_cpu_only, may_have_gpu
 from greedw_daemon.system.nvidia import query_nvidia
-from greedw_p2p.shipping.distributions import PYTORCH, Inventory, name_of
+from greedw_p2p.compute.shipping.distributions import PYTORCH, Inventory, name_of
 
 _SOURCE_VARIABLES: Final = (
     "UV_TORCH_BACKEND", "UV_INDEX", "UV_EXTRA_INDEX_URL", "UV_FIND_LINKS", "UV_OFFLINE",

@@ -22,7 +22,7 @@ from greedw_daemon.programs.environments.cache import base_site_code, python_of,
 from greedw_daemon.programs.environments.demand import Choice, Demand, candidates_of
 from greedw_daemon.programs.environments.gpu_builds import TorchBuild, gpu_extras
 from greedw_daemon.programs.environments.uv_process import BuildSteps, UvError
-from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
+from greedw_p2p.compute.shipping.distributions import GREEDW, PYTORCH, Inventory, name_of
 
 _PLACEHOLDER: Final = "greedw-placeholder"
 _DRY_RUN: Final = "--dry-run"

@@ -10,8 +10,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from greedw_p2p.compute.shipping.interpreter import Interpreter, places_of
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.shipping.interpreter import Interpreter, places_of
 
 _PREAMBLE: Final = "import sys; sys.path[:] = filter(None, sys.path); import json\n"
 """The working directory may have a module with the name of a standard one."""

@@ -5,8 +5,8 @@ from typing import Protocol
 
 from greedw_daemon.jobs.context import JobContext
 from greedw_daemon.network.mesh import Mesh
+from greedw_p2p.cluster.ranks.effects import ClusterFacts
 from greedw_p2p.ids import NodeId
-from greedw_p2p.ranks.effects import ClusterFacts
 from greedw_p2p.wire.messages import RankMessage
 
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from greedw_daemon.ranks import protocol
+from greedw_p2p.cluster.ranks.records import FileMessage
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.ranks.records import FileMessage
 
 _IN_FLIGHT_MAX: Final = 16
 """Requests of one node, which bounds the data ahead of a heartbeat."""

@@ -32,17 +32,23 @@ from greedw_daemon.upgrading.installation import installation_of_process
 from greedw_daemon.worker.duty_cycle import SLEEP_US_MAX
 from greedw_daemon.worker.hosting.process import ProcessExit
 from greedw_daemon.worker.resources import resolve_threads, threads_per_node
+from greedw_p2p.cluster.log.history import DeviceLoad
+from greedw_p2p.cluster.node.events import InstallProgress
+from greedw_p2p.cluster.ranks import effects as fx
+from greedw_p2p.cluster.ranks.participant import Participant
+from greedw_p2p.cluster.ranks.records import (
+    FileMessage,
+    Orders,
+    RankContent,
+    RankFailure,
+    RankNotice,
+)
+from greedw_p2p.cluster.ranks.sums import LANES, RankUsage
+from greedw_p2p.compute.program_errors import OUT_OF_MEMORY
 from greedw_p2p.description.kinds import PROGRAM
 from greedw_p2p.errors import DaemonError, GreedwError
 from greedw_p2p.ids import NodeId
 from greedw_p2p.limits import PAUSED_PERCENT, TEXT_CHARS_MAX
-from greedw_p2p.log.history import DeviceLoad
-from greedw_p2p.node.events import InstallProgress
-from greedw_p2p.program_errors import OUT_OF_MEMORY
-from greedw_p2p.ranks import effects as fx
-from greedw_p2p.ranks.participant import Participant
-from greedw_p2p.ranks.records import FileMessage, Orders, RankContent, RankFailure, RankNotice
-from greedw_p2p.ranks.sums import LANES, RankUsage
 from greedw_p2p.wire.messages import JobExpected
 
 SCRATCH_PREFIX: Final = ".rank-"

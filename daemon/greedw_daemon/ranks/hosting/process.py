@@ -21,13 +21,13 @@ from greedw_daemon.worker.hosting.masking import CredentialMask
 from greedw_daemon.worker.hosting.output import WorkerOutput
 from greedw_daemon.worker.hosting.process import ProcessExit, worker_environment
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.cluster.log.history import DeviceLoad
 from greedw_p2p.errors import DaemonError
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.history import DeviceLoad
 
-_MODULE: Final = "greedw_daemon.rank_process.files.member"
-_BENCHMARK_MODULE: Final = "greedw_daemon.rank_process.benchmark"
-_GPU_PROBE_MODULE: Final = "greedw_daemon.rank_process.gpu_probe"
+_MODULE: Final = "greedw_cli.scripts.member_supervisor.main"
+_BENCHMARK_MODULE: Final = "greedw_daemon.ranks.probes.benchmark"
+_GPU_PROBE_MODULE: Final = "greedw_daemon.ranks.probes.gpu_probe"
 _BENCHMARK_TIMEOUT_S: Final = 120.0
 """The first import of PyTorch in a new environment can take a minute."""
 

@@ -17,13 +17,10 @@ from greedw_daemon.system.failures import report_failure
 from greedw_daemon.system.gpus import uses_gpu
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.worker.hosting.process import ProcessExit
-from greedw_p2p.description.exclusion import Exclusion
-from greedw_p2p.errors import DaemonError, GreedwError
-from greedw_p2p.ids import ContentDigest, JobId, NodeId
-from greedw_p2p.log.history import RankStatus
-from greedw_p2p.ranks import effects as fx
-from greedw_p2p.ranks.node import RankNode
-from greedw_p2p.ranks.records import (
+from greedw_p2p.cluster.log.history import RankStatus
+from greedw_p2p.cluster.ranks import effects as fx
+from greedw_p2p.cluster.ranks.node import RankNode
+from greedw_p2p.cluster.ranks.records import (
     FileMessage,
     LaunchId,
     Orders,
@@ -32,6 +29,9 @@ from greedw_p2p.ranks.records import (
     RankNotice,
     RankOptions,
 )
+from greedw_p2p.description.exclusion import Exclusion
+from greedw_p2p.errors import DaemonError, GreedwError
+from greedw_p2p.ids import ContentDigest, JobId, NodeId
 from greedw_p2p.record import pack, unpack
 from greedw_p2p.wire.messages import RankMessage
 

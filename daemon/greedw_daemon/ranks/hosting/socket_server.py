@@ -14,8 +14,8 @@ from greedw_daemon.control.server import ROOT, bind_private
 from greedw_daemon.ranks import protocol
 from greedw_daemon.system.system_calls import peer_uid
 from greedw_daemon.system.tasks import TaskSet
+from greedw_p2p.cluster.ranks.sums import FILE_MESSAGE_BYTES_MAX
 from greedw_p2p.errors import DaemonError
-from greedw_p2p.ranks.sums import FILE_MESSAGE_BYTES_MAX
 
 _MESSAGE_BYTES_MAX: Final = (protocol.FILE_REQUESTS_MAX + 1) * FILE_MESSAGE_BYTES_MAX
 

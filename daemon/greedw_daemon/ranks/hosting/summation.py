@@ -27,18 +27,18 @@ from greedw_daemon.ranks.protocol import RESULT_REGIONS, OpenLink
 from greedw_daemon.system import system_calls
 from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.tcp_info import TcpInfo
+from greedw_p2p.cluster.node.events import AttemptAborted, AttemptFinished, TrafficSeen
+from greedw_p2p.cluster.ranks.effects import BeginSum
+from greedw_p2p.cluster.ranks.records import LaunchId, Orders, Repair
+from greedw_p2p.cluster.ranks.sums import LANES, SUM_BYTES_MAX, SumKind
+from greedw_p2p.cluster.ranks.trees import trees_for
 from greedw_p2p.ids import Ballot, EntryIndex, Incarnation, LineageId, MemberId, NodeId, short
 from greedw_p2p.kernels import quantization, summation
 from greedw_p2p.limits import STRIPES_MAX
-from greedw_p2p.node.events import AttemptAborted, AttemptFinished, TrafficSeen
-from greedw_p2p.ranks.effects import BeginSum
-from greedw_p2p.ranks.records import LaunchId, Orders, Repair
-from greedw_p2p.ranks.sums import LANES, SUM_BYTES_MAX, SumKind
-from greedw_p2p.ranks.trees import trees_for
+from greedw_p2p.plan.view import RoundReport
 from greedw_p2p.record import digest
 from greedw_p2p.reduction.layout import ALIGNMENT, ELEMENT_BYTES, BucketLayout, ElementKind
 from greedw_p2p.reduction.parts import Contribution, MetricSums
-from greedw_p2p.view import RoundReport
 
 _ELEMENT_KINDS: Final = {
     SumKind.FLOAT32: ElementKind.FLOAT32,

@@ -43,7 +43,7 @@ def _install_hook(package: str) -> None:
         import_from(root)
     elif not _has_greedw_at(package):  # the command has started another environment's Python
         return
-    import_module("greedw_p2p.shipping.start_variables").fix_hash_seed()
+    import_module("greedw_p2p.compute.shipping.start_variables").fix_hash_seed()
     import_module(os.environ["_GREEDW_HOOK"]).install()
 
 

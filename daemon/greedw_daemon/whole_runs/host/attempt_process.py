@@ -19,9 +19,9 @@ from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.host.end_space import EndSpace
 from greedw_daemon.whole_runs.host.preparation import PreparedRun
 from greedw_daemon.worker.hosting.process import THREAD_CAPS, inherited_variables
-from greedw_p2p.programs.marked_lines import marked
+from greedw_p2p.cluster.whole_runs.records import AttemptOutcome, Ending, Goal, RunOrder, as_reason
+from greedw_p2p.compute.programs.marked_lines import marked
 from greedw_p2p.record import pack
-from greedw_p2p.whole_runs.records import AttemptOutcome, Ending, Goal, RunOrder, as_reason
 
 _MODULE: Final = "greedw_daemon.whole_runs.supervisor"
 _POLL_S: Final = 0.1

@@ -42,13 +42,13 @@ from greedw_daemon.whole_runs.path_lists import (
 from greedw_daemon.whole_runs.result_choice import STOP_REASON, small_first, summarized
 from greedw_daemon.whole_runs.run_inputs import RunInputs
 from greedw_daemon.whole_runs.sparse_files import Holes, excess_of, hash_sparse, holes_in
+from greedw_p2p.cluster.whole_runs.records import as_reason
+from greedw_p2p.compute.shipping.file_layout import is_below
+from greedw_p2p.compute.shipping.manifest import hash_file
 from greedw_p2p.errors import StateDirError
 from greedw_p2p.limits import LATE_STOP_S, RESULT_HOLE_BYTES_MAX
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.file_layout import is_below
-from greedw_p2p.shipping.manifest import hash_file
 from greedw_p2p.sizes import format_size
-from greedw_p2p.whole_runs.records import as_reason
 
 _ENVIRONMENT_MARKERS: Final = (b"/pyvenv.cfg", b"/conda-meta")
 _ENVIRONMENT_PART: Final = re.compile(

@@ -17,12 +17,12 @@ from greedw_daemon.whole_runs.directories import HostedFiles, read_listings
 from greedw_daemon.whole_runs.host.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.host.translation import PathTranslator
 from greedw_daemon.whole_runs.path_lists import PROCESS_VARIABLES, WholeCommand
+from greedw_p2p.cluster.whole_runs.records import Submission
+from greedw_p2p.compute.shipping.file_layout import METADATA_DIRECTORY, is_within
+from greedw_p2p.compute.shipping.hosted_scripts import WATCHED_VARIABLE
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.compute.shipping.start_variables import encode_start_variables, with_start_variables
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.file_layout import METADATA_DIRECTORY, is_within
-from greedw_p2p.shipping.hosted_scripts import WATCHED_VARIABLE
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.shipping.start_variables import encode_start_variables, with_start_variables
-from greedw_p2p.whole_runs.records import Submission
 
 _TRAINING_MODULE: Final = "greedw_cli.scripts.command.hosted_training"
 _INSTALLED_HOOKS: Final = Path(__file__).absolute().parents[1] / "startup"

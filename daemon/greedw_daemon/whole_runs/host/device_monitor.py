@@ -16,8 +16,8 @@ from greedw_daemon.system.nvidia import has_nvidia_smi
 from greedw_daemon.system.suspend import ADVICE, REFUSAL
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.whole_runs.host.suspend_check import SuspendCheck
-from greedw_p2p.whole_runs.gpu_watch import GpuReading, GpuWatch
-from greedw_p2p.whole_runs.records import GIB, HostDevice, as_device_name
+from greedw_p2p.cluster.whole_runs.gpu_watch import GpuReading, GpuWatch
+from greedw_p2p.cluster.whole_runs.records import GIB, HostDevice, as_device_name
 
 _START_WAIT_S: Final = 0.15
 """Time for which a start waits for a new reading. A slower driver's previous one applies."""

@@ -1,6 +1,6 @@
 """Warns if the framework of a whole run cannot use its host's GPU.
 
-The probe is ``greedw_p2p/programs/gpu_probe.py``. Rules:
+The probe is ``greedw_p2p/compute/programs/gpu_probe.py``. Rules:
 
 1. A preparation probes unless it remembers a result, so that the warning reaches a detached run's
    user. It leaves the request beside the command's files, for the supervisor.
@@ -26,8 +26,8 @@ from greedw_daemon.system.gpus import isolate_gpu, uses_gpu
 from greedw_daemon.worker.hosting.process import ProcessExit, inherited_variables
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_p2p.atomic_files import replacing
-from greedw_p2p.programs import gpu_probe
-from greedw_p2p.shipping.launch import LaunchSettings
+from greedw_p2p.compute.programs import gpu_probe
+from greedw_p2p.compute.shipping.launch import LaunchSettings
 
 _REQUEST_FILE: Final = "gpu-check"
 _RESULTS_FILE: Final = "gpu-checks"

@@ -22,7 +22,7 @@ from greedw_daemon.whole_runs.host.private_settings import PrivateSettings
 from greedw_daemon.whole_runs.host.write_log import LoggedWrites, create_write_log
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.result_kinds import has_table_suffix
-from greedw_p2p.shipping.file_layout import is_below, is_within
+from greedw_p2p.compute.shipping.file_layout import is_below, is_within
 
 _TOOL_DIRECTORIES: Final = {
     "XDG_CACHE_HOME": ".cache",

@@ -48,11 +48,11 @@ from greedw_daemon.whole_runs.result_choice import (
 )
 from greedw_daemon.whole_runs.result_kinds import TEMPORARY_DIRECTORIES, is_log
 from greedw_daemon.whole_runs.sparse_files import copy_sparse
-from greedw_p2p.interception.caches import cache_directories
+from greedw_p2p.compute.interception.caches import cache_directories
+from greedw_p2p.compute.shipping.exclusions import is_environment
+from greedw_p2p.compute.shipping.file_layout import is_below, is_within
+from greedw_p2p.compute.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.limits import MIB
-from greedw_p2p.shipping.exclusions import is_environment
-from greedw_p2p.shipping.file_layout import is_below, is_within
-from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 
 _MACHINE_DIRECTORIES: Final = ("/etc", "/run", "/usr")
 _OF_TOOL: Final = re.compile(

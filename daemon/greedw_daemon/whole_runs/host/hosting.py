@@ -44,12 +44,8 @@ from greedw_daemon.whole_runs.host.preparation import PreparedRun, RunPreparer, 
 from greedw_daemon.whole_runs.host.spare_files import give_up
 from greedw_daemon.whole_runs.host.workspace import move_tree
 from greedw_daemon.whole_runs.path_lists import PathList
-from greedw_p2p.errors import DataSetError, PeerError, StateDirError
-from greedw_p2p.ids import JobId, NodeId, short
-from greedw_p2p.record import pack
-from greedw_p2p.shipping.manifest import DataStream, read_exactly
-from greedw_p2p.whole_runs.gpu_watch import NOTICE_US
-from greedw_p2p.whole_runs.host import (
+from greedw_p2p.cluster.whole_runs.gpu_watch import NOTICE_US
+from greedw_p2p.cluster.whole_runs.host import (
     HostQueue,
     QueueFacts,
     advance_queue,
@@ -57,7 +53,7 @@ from greedw_p2p.whole_runs.host import (
     next_attempt,
     startable,
 )
-from greedw_p2p.whole_runs.records import (
+from greedw_p2p.cluster.whole_runs.records import (
     DELETED_RESULTS,
     AttemptId,
     AttemptOutcome,
@@ -71,6 +67,10 @@ from greedw_p2p.whole_runs.records import (
     as_reason,
     explained,
 )
+from greedw_p2p.compute.shipping.manifest import DataStream, read_exactly
+from greedw_p2p.errors import DataSetError, PeerError, StateDirError
+from greedw_p2p.ids import JobId, NodeId, short
+from greedw_p2p.record import pack
 
 _EXPIRY_INTERVAL_S: Final = 3600
 _EVICTION_POLL_S: Final = 0.5

@@ -20,9 +20,9 @@ from greedw_daemon.whole_runs.expected_files import ExpectedFiles, with_changes
 from greedw_daemon.whole_runs.host.spare_files import SpareFile
 from greedw_daemon.whole_runs.path_lists import PathList, PathState, ResultHistory, WholeCommand
 from greedw_daemon.whole_runs.run_inputs import RunInputs
+from greedw_p2p.compute.shipping.manifest import FileContent
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.manifest import FileContent
 
 
 class StartingFiles(NamedTuple):

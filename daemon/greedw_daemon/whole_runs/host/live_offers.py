@@ -27,11 +27,11 @@ from greedw_daemon.whole_runs.live_rules import (
     size_in,
 )
 from greedw_daemon.whole_runs.path_lists import PathState
+from greedw_p2p.cluster.whole_runs.records import RunOrder
+from greedw_p2p.compute.shipping.bundle import digest_of
+from greedw_p2p.compute.shipping.manifest import DataStream
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.bundle import digest_of
-from greedw_p2p.shipping.manifest import DataStream
-from greedw_p2p.whole_runs.records import RunOrder
 
 _PAUSE_FACTOR: Final = 100
 _FULL_PAUSE_FACTOR: Final = 200

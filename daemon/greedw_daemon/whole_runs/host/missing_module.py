@@ -9,9 +9,9 @@ from typing import Final
 
 from packaging.utils import canonicalize_name
 
+from greedw_p2p.compute.program_errors import BASE_FILE
+from greedw_p2p.compute.shipping.packages import PackageList, read_package_list
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.program_errors import BASE_FILE
-from greedw_p2p.shipping.packages import PackageList, read_package_list
 
 _TAIL_BYTES: Final = 8192
 """Launchers such as torchrun, and loggers such as wandb, print their own lines after the error."""

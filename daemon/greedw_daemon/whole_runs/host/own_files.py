@@ -17,9 +17,9 @@ from greedw_daemon.system.file_systems import read_unnoticed
 from greedw_daemon.whole_runs.directories import HostedFiles, read_command, read_project
 from greedw_daemon.whole_runs.host.spare_files import SpareFiles, is_as_listed
 from greedw_daemon.whole_runs.path_lists import PathState
+from greedw_p2p.cluster.whole_runs.records import RunOrder
+from greedw_p2p.compute.shipping.manifest import FileContent
 from greedw_p2p.limits import KIB
-from greedw_p2p.shipping.manifest import FileContent
-from greedw_p2p.whole_runs.records import RunOrder
 
 _BLOCK_BYTES: Final = 4 * KIB
 _RECORD_BYTES: Final = 512

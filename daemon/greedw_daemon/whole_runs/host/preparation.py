@@ -14,8 +14,8 @@ from greedw_daemon.whole_runs.host.gpu_check import prepare_gpu_check
 from greedw_daemon.whole_runs.host.own_files import OwnFiles
 from greedw_daemon.whole_runs.host.project_download import ProjectDownload
 from greedw_daemon.whole_runs.host.run_environment import RunEnvironment, RunEnvironments
+from greedw_p2p.cluster.whole_runs.records import AttemptId, RunOrder
 from greedw_p2p.errors import Cause, DataSetError, PeerError
-from greedw_p2p.whole_runs.records import AttemptId, RunOrder
 
 
 class Turn(Enum):

@@ -26,8 +26,8 @@ from greedw_daemon.store.project_copies import excess_in
 from greedw_daemon.whole_runs import hidden_entries
 from greedw_daemon.whole_runs.hidden_entries import CREDENTIAL_DEPTH_MAX, GENERAL_DIRECTORIES
 from greedw_daemon.whole_runs.host.host_files import HostFiles
-from greedw_p2p.interception.caches import private_hub_login
-from greedw_p2p.shipping.file_layout import is_below, is_within
+from greedw_p2p.compute.interception.caches import private_hub_login
+from greedw_p2p.compute.shipping.file_layout import is_below, is_within
 
 
 class _Fate(Enum):

@@ -26,11 +26,11 @@ from greedw_daemon.store.server import file_key
 from greedw_daemon.whole_runs.context import WholeRunContext, share_text
 from greedw_daemon.whole_runs.host.own_files import OwnFiles
 from greedw_daemon.whole_runs.host.spare_files import SPARE_BYTES_MIN
+from greedw_p2p.cluster.whole_runs.records import RunOrder
+from greedw_p2p.compute.shipping.manifest import DataManifest, DataStream, FileContent
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import unpack
-from greedw_p2p.shipping.manifest import DataManifest, DataStream, FileContent
-from greedw_p2p.whole_runs.records import RunOrder
 
 _BLOCK_BYTES: Final = 4 * KIB
 

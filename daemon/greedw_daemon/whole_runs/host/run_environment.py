@@ -28,8 +28,8 @@ from greedw_daemon.programs.files import ENVIRONMENT_LINK
 from greedw_daemon.system.log_setup import get_logger
 from greedw_daemon.whole_runs.context import WholeRunContext
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_p2p.shipping.packages import PackageList, read_package_list
-from greedw_p2p.whole_runs.records import AttemptId, RunOrder
+from greedw_p2p.cluster.whole_runs.records import AttemptId, RunOrder
+from greedw_p2p.compute.shipping.packages import PackageList, read_package_list
 
 _UNUSED_MAX: Final = 16
 _UV_WARNING: Final = (

@@ -22,10 +22,10 @@ from greedw_daemon.store.entries import Entry, Kind
 from greedw_daemon.store.project_copies import recordable_time, remove_empty_directories, scan
 from greedw_daemon.whole_runs.directories import HOSTED, RELEASED_FILE, RunResults
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
+from greedw_p2p.compute.shipping.manifest import FileContent, hash_file
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.limits import KIB, MIB
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.manifest import FileContent, hash_file
 
 SPARE_BYTES_MIN: Final = 1 * MIB
 """Less data is sent or copied faster than it is looked up."""

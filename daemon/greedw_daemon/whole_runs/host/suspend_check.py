@@ -13,9 +13,9 @@ from greedw_daemon.system.clock import monotonic_us
 from greedw_daemon.system.tasks import TaskSet
 from greedw_daemon.system.terminal_text import plain
 from greedw_daemon.system.user_session import user_name
-from greedw_p2p.node.status import HealthWarning
-from greedw_p2p.whole_runs.placement import KnownHost
-from greedw_p2p.whole_runs.records import as_reason
+from greedw_p2p.cluster.node.status import HealthWarning
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
+from greedw_p2p.cluster.whole_runs.records import as_reason
 
 INTERVAL_US: Final = 30_000_000
 

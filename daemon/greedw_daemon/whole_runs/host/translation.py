@@ -16,7 +16,7 @@ from urllib.parse import quote
 from greedw_daemon.whole_runs.file_rewriting import Rewrite, may_rewrite, rewrite
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.remembered_paths import PathSearch, is_searched
-from greedw_p2p.shipping.file_layout import decoded, is_below, is_translated, path_pattern
+from greedw_p2p.compute.shipping.file_layout import decoded, is_below, is_translated, path_pattern
 
 _PLAIN_ROOT: Final = re.compile(r"[\w/.@+-]+")
 _LIST_START: Final = r"(?:(?<![\w./~})\\-])|(?<=//)|(?<=\\/\\/)|(?<=\\[nt]))"

@@ -44,10 +44,16 @@ from greedw_daemon.whole_runs.path_lists import (
     WholeCommand,
 )
 from greedw_daemon.whole_runs.remembered_paths import PathSearch, RememberedPaths
+from greedw_p2p.compute.shipping.file_layout import is_below
+from greedw_p2p.compute.shipping.manifest import (
+    DataStream,
+    Extent,
+    FileContent,
+    hash_file,
+    new_hash,
+)
 from greedw_p2p.limits import MIB
 from greedw_p2p.record import DIGEST_BYTES, Record, pack
-from greedw_p2p.shipping.file_layout import is_below
-from greedw_p2p.shipping.manifest import DataStream, Extent, FileContent, hash_file, new_hash
 from greedw_p2p.sizes import format_size
 
 _READ_BYTES: Final = 8 * MIB

@@ -6,8 +6,8 @@
 
 from collections.abc import Mapping, Sequence
 
-from greedw_p2p.program_errors import shell_word
-from greedw_p2p.shipping.secret_values import MASK, command_secrets, pattern_of
+from greedw_p2p.compute.program_errors import shell_word
+from greedw_p2p.compute.shipping.secret_values import MASK, command_secrets, pattern_of
 
 
 def masked_line(words: Sequence[str], secrets: Mapping[str, str]) -> str:

@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState, WholeCommand
 from greedw_daemon.whole_runs.run_inputs import RunInputs
-from greedw_p2p.shipping.file_layout import is_below, is_within, replace_prefix
+from greedw_p2p.compute.shipping.file_layout import is_below, is_within, replace_prefix
 
 _COMPARED_FILES_MAX: Final = 1000
 

@@ -52,11 +52,11 @@ from greedw_daemon.whole_runs.path_lists import (
 )
 from greedw_daemon.whole_runs.result_choice import BLOCK_BYTES, without_room
 from greedw_daemon.whole_runs.sparse_files import Holes, data_ranges
+from greedw_p2p.cluster.whole_runs.records import Goal, Submission
 from greedw_p2p.disk_limit import RECORDS_BYTES
 from greedw_p2p.errors import DaemonError, GreedwError, with_hint
 from greedw_p2p.limits import LATE_STOP_S
 from greedw_p2p.record import unpack
-from greedw_p2p.whole_runs.records import Goal, Submission
 
 _NO_ROOM: Final = "the project's disk has no room for it"
 

@@ -53,9 +53,9 @@ from greedw_daemon.whole_runs.result_kinds import (
     is_text_table,
     starts_with,
 )
+from greedw_p2p.compute.shipping.file_layout import is_below, is_within
+from greedw_p2p.compute.shipping.manifest import FileContent, hash_file
 from greedw_p2p.record import Record
-from greedw_p2p.shipping.file_layout import is_below, is_within
-from greedw_p2p.shipping.manifest import FileContent, hash_file
 
 _COMMON: Final = ""
 """The group of the results outside the run's own directories."""

@@ -18,9 +18,9 @@ from greedw_daemon.cluster.state_files import read_file, write_file
 from greedw_daemon.whole_runs.directories import SENT, SentFiles
 from greedw_daemon.whole_runs.path_lists import PathState
 from greedw_daemon.whole_runs.result_kinds import is_source
+from greedw_p2p.compute.shipping.file_layout import entry_key, is_below
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import Record, pack, unpack
-from greedw_p2p.shipping.file_layout import entry_key, is_below
 
 _MISSING: Final = "missing"
 

@@ -14,7 +14,7 @@ from greedw_daemon.whole_runs.origin.current_paths import CurrentPaths
 from greedw_daemon.whole_runs.path_lists import PathList, PathState, WholeCommand
 from greedw_daemon.whole_runs.result_kinds import TEMPORARY_DIRECTORIES
 from greedw_daemon.whole_runs.run_inputs import RunInputs
-from greedw_p2p.shipping.file_layout import is_below
+from greedw_p2p.compute.shipping.file_layout import is_below
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

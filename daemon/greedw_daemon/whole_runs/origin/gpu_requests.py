@@ -5,10 +5,10 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from greedw_p2p.cluster.whole_runs.placement import KnownHosts, allowed_hosts
+from greedw_p2p.cluster.whole_runs.records import GpuRequest
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 from greedw_p2p.ids import NodeId
-from greedw_p2p.whole_runs.placement import KnownHosts, allowed_hosts
-from greedw_p2p.whole_runs.records import GpuRequest
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 _REPEAT_S: Final = 1.0
 _POLL_S: Final = 0.02

@@ -44,10 +44,10 @@ from greedw_daemon.whole_runs.origin.run_view import create_view, extend_output_
 from greedw_daemon.whole_runs.origin.view_link import link_view
 from greedw_daemon.whole_runs.path_lists import PathKind, PathList, PathState
 from greedw_daemon.whole_runs.result_choice import paths_that_fit
+from greedw_p2p.cluster.whole_runs.sent_run import SentRun
+from greedw_p2p.compute.shipping.manifest import read_exactly
 from greedw_p2p.errors import GreedwError, PeerError
 from greedw_p2p.limits import KIB, MIB
-from greedw_p2p.shipping.manifest import read_exactly
-from greedw_p2p.whole_runs.sent_run import SentRun
 
 _LIST_BYTES_MAX: Final = 16 * MIB
 _LOG_PART_BYTES: Final = 4 * MIB

@@ -30,10 +30,10 @@ from greedw_daemon.whole_runs.live_rules import (
 )
 from greedw_daemon.whole_runs.origin.run_view import copies_in, note_copies
 from greedw_daemon.whole_runs.path_lists import PathList, PathState, WholeCommand
+from greedw_p2p.compute.shipping.manifest import FileContent, hash_file
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import KIB
 from greedw_p2p.record import pack
-from greedw_p2p.shipping.manifest import FileContent, hash_file
 
 _MARKER_BYTES_MAX: Final = 64 * KIB
 """A larger file may be a checkpoint with an unknown name."""

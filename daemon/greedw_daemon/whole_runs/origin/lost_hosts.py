@@ -24,13 +24,13 @@ from greedw_daemon.whole_runs.origin.run_view import (
     restart_command,
 )
 from greedw_daemon.whole_runs.path_lists import PathState
+from greedw_p2p.cluster.whole_runs.records import Ending, Goal
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase, SentRun
+from greedw_p2p.compute.program_errors import shell_word
 from greedw_p2p.config import is_secondary_name
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import NodeId
-from greedw_p2p.program_errors import shell_word
 from greedw_p2p.record import unpack
-from greedw_p2p.whole_runs.records import Ending, Goal
-from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
 _HOST_ROOT: Final = re.compile(
     r"(?<![\w.@+-])/[\w/.@+-]{0,300}?/projects/copy-[0-9a-f]{12}/files(?=/)"

@@ -15,7 +15,7 @@ from contextlib import suppress
 from greedw_daemon.whole_runs.origin.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.result_kinds import is_log
 from greedw_daemon.whole_runs.run_inputs import RunInputs
-from greedw_p2p.shipping.file_layout import is_below
+from greedw_p2p.compute.shipping.file_layout import is_below
 
 
 def find_missed_inputs(

@@ -24,14 +24,14 @@ from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, sent_
 from greedw_daemon.whole_runs.live_rules import size_in
 from greedw_daemon.whole_runs.path_lists import PathState
 from greedw_daemon.whole_runs.sparse_files import holes_in
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase
+from greedw_p2p.compute.shipping.file_cache import DIGESTS, FileCache
+from greedw_p2p.compute.shipping.file_layout import is_within
+from greedw_p2p.compute.shipping.ignore_rules import IgnoredPaths
+from greedw_p2p.compute.shipping.manifest import FileContent
 from greedw_p2p.disk_limit import missing_bytes
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.record import digest, pack
-from greedw_p2p.shipping.file_cache import DIGESTS, FileCache
-from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.ignore_rules import IgnoredPaths
-from greedw_p2p.shipping.manifest import FileContent
-from greedw_p2p.whole_runs.sent_run import SentPhase
 
 _ROOM_FACTOR: Final = 4
 """The copies may take one of this many parts of the space above ``free-disk``."""

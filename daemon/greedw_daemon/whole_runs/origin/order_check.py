@@ -36,10 +36,10 @@ from greedw_daemon.whole_runs.result_kinds import (
     is_log,
 )
 from greedw_daemon.whole_runs.run_inputs import RunInputs
-from greedw_p2p.program_errors import format_names
+from greedw_p2p.cluster.whole_runs.records import Ending
+from greedw_p2p.cluster.whole_runs.sent_run import SentRun
+from greedw_p2p.compute.program_errors import format_names
 from greedw_p2p.record import Record, unpack
-from greedw_p2p.whole_runs.records import Ending
-from greedw_p2p.whole_runs.sent_run import SentRun
 
 _LAST_OUTPUT_BYTES: Final = 2000
 

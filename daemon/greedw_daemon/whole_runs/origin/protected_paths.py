@@ -21,9 +21,9 @@ from greedw_daemon.whole_runs.origin.delivery_records import CreatedPaths
 from greedw_daemon.whole_runs.origin.fetched_results import FetchedResults
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY
 from greedw_daemon.whole_runs.result_kinds import is_source
-from greedw_p2p.shipping.exclusions import is_environment
-from greedw_p2p.shipping.file_access import REPOSITORIES
-from greedw_p2p.shipping.file_layout import is_within
+from greedw_p2p.compute.shipping.exclusions import is_environment
+from greedw_p2p.compute.shipping.file_access import REPOSITORIES
+from greedw_p2p.compute.shipping.file_layout import is_within
 
 _RESERVED: Final = frozenset({RESULTS_DIRECTORY, "__pycache__", ".envrc", *REPOSITORIES})
 _HIDDEN_SETTINGS: Final = re.compile(r"\.(git.*|greedw.*|v?env.*|.*rc|.*profile|ssh|vscode|idea)")

@@ -22,13 +22,13 @@ from greedw_daemon.whole_runs.path_lists import (
 )
 from greedw_daemon.whole_runs.remembered_paths import note_on_results
 from greedw_daemon.whole_runs.result_kinds import is_in_hidden_cache, is_log, is_logger_link
+from greedw_p2p.cluster.whole_runs.records import as_reason
+from greedw_p2p.compute.program_errors import format_names, shell_word
+from greedw_p2p.compute.shipping.exclusions import with_options
+from greedw_p2p.compute.shipping.file_layout import is_within
+from greedw_p2p.compute.shipping.project_files import is_general_directory
 from greedw_p2p.errors import GreedwError
-from greedw_p2p.program_errors import format_names, shell_word
-from greedw_p2p.shipping.exclusions import with_options
-from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.project_files import is_general_directory
 from greedw_p2p.sizes import format_size
-from greedw_p2p.whole_runs.records import as_reason
 
 _CONFLICT: Final = "changed here since the submission, maybe by another run, or had not been sent"
 _WRITTEN: Final = "is open for writing in a process on this machine"

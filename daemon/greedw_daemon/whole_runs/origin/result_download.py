@@ -45,14 +45,14 @@ from greedw_daemon.whole_runs.result_choice import (
     without_room,
 )
 from greedw_daemon.whole_runs.sparse_files import Holes, data_ranges, excess_of, hash_sparse
+from greedw_p2p.cluster.whole_runs.records import StoredBytes
+from greedw_p2p.cluster.whole_runs.sent_run import SentRun
+from greedw_p2p.compute.programs.marked_lines import marked
+from greedw_p2p.compute.shipping.bundle import UNPACKED_BYTES_MAX, digest_of
+from greedw_p2p.compute.shipping.manifest import FileContent
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, growth_bytes
 from greedw_p2p.errors import PeerError
 from greedw_p2p.limits import MIB, OUTPUT_ROOM_PARTS, OUTPUT_TAIL_BYTES, RESULT_HOLE_BYTES_MAX
-from greedw_p2p.programs.marked_lines import marked
-from greedw_p2p.shipping.bundle import UNPACKED_BYTES_MAX, digest_of
-from greedw_p2p.shipping.manifest import FileContent
-from greedw_p2p.whole_runs.records import StoredBytes
-from greedw_p2p.whole_runs.sent_run import SentRun
 
 _QUIET_S: Final = 1.5
 _NO_ROOM: Final = "this machine has no room for it within free-disk"

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from greedw_daemon.whole_runs.directories import UNDELIVERED, VIEW, SentFiles, sent_record_path
 from greedw_daemon.whole_runs.origin.delivery_records import read_missing
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase, SentRun
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import ENDED_RUNS_KEPT, SWEEP_S
-from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
 
 def forgotten_runs(state_dir: Path, runs: Sequence[SentRun], oldest_s: float) -> list[JobId]:

@@ -34,16 +34,16 @@ from greedw_daemon.whole_runs.directories import (
 )
 from greedw_daemon.whole_runs.origin.command_text import masked_line, runnable_line
 from greedw_daemon.whole_runs.path_lists import PathList, WholeCommand
+from greedw_p2p.cluster.whole_runs.records import Submission
+from greedw_p2p.cluster.whole_runs.sent_run import SentRun
+from greedw_p2p.compute.program_errors import shell_word
+from greedw_p2p.compute.programs.marked_lines import MARK_START, without_marks
+from greedw_p2p.compute.shipping.file_layout import is_within
+from greedw_p2p.compute.shipping.launch import LaunchSettings
 from greedw_p2p.config import secondary_prefix
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, require_room
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.limits import MIB
-from greedw_p2p.program_errors import shell_word
-from greedw_p2p.programs.marked_lines import MARK_START, without_marks
-from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.whole_runs.records import Submission
-from greedw_p2p.whole_runs.sent_run import SentRun
 
 if TYPE_CHECKING:  # commands also use this module, and must not wait for the whole daemon's imports
     from greedw_daemon.whole_runs.context import WholeRunContext

@@ -41,6 +41,19 @@ from greedw_daemon.whole_runs.origin.order_check import OrderCheck, may_be_deliv
 from greedw_daemon.whole_runs.origin.result_download import ResultDownload
 from greedw_daemon.whole_runs.origin.run_history import forgotten_runs
 from greedw_daemon.whole_runs.origin.run_view import create_view, known_secrets
+from greedw_p2p.cluster.whole_runs.origin import OriginFacts, advance_runs
+from greedw_p2p.cluster.whole_runs.placement import KnownHosts
+from greedw_p2p.cluster.whole_runs.records import (
+    ATTEMPTS_MAX,
+    AttemptId,
+    AttemptProgress,
+    Ending,
+    Goal,
+    RunOrder,
+    Submission,
+    as_reason,
+)
+from greedw_p2p.cluster.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 from greedw_p2p.errors import (
     NO_ROOM_HINT,
     DaemonError,
@@ -53,19 +66,6 @@ from greedw_p2p.errors import (
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.limits import LATE_STOP_S, MIB
 from greedw_p2p.record import DIGEST_BYTES, pack, pack_without_defaults
-from greedw_p2p.whole_runs.origin import OriginFacts, advance_runs
-from greedw_p2p.whole_runs.placement import KnownHosts
-from greedw_p2p.whole_runs.records import (
-    ATTEMPTS_MAX,
-    AttemptId,
-    AttemptProgress,
-    Ending,
-    Goal,
-    RunOrder,
-    Submission,
-    as_reason,
-)
-from greedw_p2p.whole_runs.sent_run import HostChoice, SentPhase, SentRun
 
 _DELIVERY_MODULE: Final = "greedw_daemon.whole_runs.origin.delivery"
 _SOURCE_SUFFIXES: Final = b".py", b".sh", b".ipynb"

@@ -54,9 +54,9 @@ from greedw_daemon.whole_runs.path_lists import (
 )
 from greedw_daemon.whole_runs.result_kinds import is_logger_link
 from greedw_daemon.whole_runs.sparse_files import copy_sparse
+from greedw_p2p.compute.shipping.file_layout import entry_key, is_within
 from greedw_p2p.errors import MalformedMessageError
 from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.file_layout import entry_key, is_within
 
 _PLAN: Final = ".plan"
 _JOURNAL: Final = ".appending-"

@@ -3,9 +3,9 @@
 from collections.abc import Collection, Sequence
 
 from greedw_daemon.programs.files import programs_forbidden
+from greedw_p2p.cluster.whole_runs.placement import KnownHost
 from greedw_p2p.config import is_secondary_name, secondary_prefix
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.whole_runs.placement import KnownHost
 
 
 def check_machines(named: Sequence[KnownHost]) -> None:

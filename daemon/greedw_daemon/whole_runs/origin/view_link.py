@@ -19,7 +19,7 @@ if __name__ == "__main__":
 from greedw_daemon.cluster.state_files import write_file
 from greedw_daemon.whole_runs.directories import SentFiles, read_command
 from greedw_daemon.whole_runs.origin.staging import StagingArea, locked_project
-from greedw_p2p.whole_runs.records import Submission
+from greedw_p2p.cluster.whole_runs.records import Submission
 
 _MODULE: Final = "greedw_daemon.whole_runs.origin.view_link"
 _LINK_S: Final = 600.0

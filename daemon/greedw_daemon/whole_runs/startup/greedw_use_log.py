@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 _OWN_PACKAGES = frozenset({"greedw_cli", "greedw_daemon", "greedw_p2p"})
-_INTERCEPTOR = "greedw_p2p.interception.interceptor"
+_INTERCEPTOR = "greedw_p2p.compute.interception.interceptor"
 _HELPERS = frozenset(getattr(sys, "stdlib_module_names", ())) | {__name__, "sitecustomize"}
 """The modules that use a path only for their caller. greedw itself needs Python 3.11."""
 

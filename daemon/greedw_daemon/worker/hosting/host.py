@@ -54,6 +54,10 @@ from greedw_daemon.worker.messages import (
 )
 from greedw_daemon.worker.number_formats import load_daemon_kernel
 from greedw_daemon.worker.resources import WorkerResources, resolve_threads
+from greedw_p2p.cluster.executor.reports import Report, SegmentTrained, ShareTimed, SnapshotSaved
+from greedw_p2p.cluster.executor.requests import TimeShare
+from greedw_p2p.compute.jobs.job import DataOptions, DataSetInfo, JobLayout
+from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.description.program_settings import ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis
@@ -65,13 +69,9 @@ from greedw_p2p.errors import (
     MalformedMessageError,
     WorkerError,
 )
-from greedw_p2p.executor.reports import Report, SegmentTrained, ShareTimed, SnapshotSaved
-from greedw_p2p.executor.requests import TimeShare
 from greedw_p2p.ids import JobId, StateDigest
-from greedw_p2p.jobs.job import DataOptions, DataSetInfo, JobLayout
 from greedw_p2p.limits import KIB, TEXT_CHARS_MAX
 from greedw_p2p.reduction.layout import BucketLayout, ElementKind
-from greedw_p2p.snapshot import Snapshot
 
 _PART_CHARS_MAX: Final = TEXT_CHARS_MAX // 2
 """The problem and its detail together must fit into one text field of the protocol."""

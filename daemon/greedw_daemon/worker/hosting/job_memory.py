@@ -1,7 +1,7 @@
 """The daemon's handle of a job's shared memory, which outlives worker processes.
 
-If a worker dies, its replacement continues with the same memory. ``greedw_p2p.executor`` decides
-how its gradient and result buffers are used.
+If a worker dies, its replacement continues with the same memory. ``greedw_p2p.cluster.executor``
+decides how its gradient and result buffers are used.
 """
 
 import os
@@ -15,10 +15,10 @@ from greedw_daemon.worker.shared_memory import (
     create_memory,
     read_model_labels,
 )
+from greedw_p2p.compute.jobs.job import Gradient, JobLayout
+from greedw_p2p.compute.jobs.model_labels import baseline_from_json
 from greedw_p2p.description.baseline import MajorityBaseline
 from greedw_p2p.errors import WorkerError
-from greedw_p2p.jobs.job import Gradient, JobLayout
-from greedw_p2p.jobs.model_labels import baseline_from_json
 from greedw_p2p.plan.mode_records import StepTime
 
 

@@ -16,9 +16,9 @@ from greedw_daemon.system.gpus import isolate_gpu
 from greedw_daemon.upgrading.installation import DISTRIBUTION
 from greedw_daemon.worker.hosting.run_variables import run_variables
 from greedw_daemon.worker.resources import WorkerResources
+from greedw_p2p.compute.program_errors import install_command
+from greedw_p2p.compute.shipping.start_variables import with_start_variables
 from greedw_p2p.errors import DataSetError
-from greedw_p2p.program_errors import install_command
-from greedw_p2p.shipping.start_variables import with_start_variables
 
 THREAD_CAPS: Final = (
     "OMP_NUM_THREADS",

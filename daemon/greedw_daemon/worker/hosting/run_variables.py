@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from greedw_p2p.shipping.launch import is_secret_variable
+from greedw_p2p.compute.shipping.launch import is_secret_variable
 
 KEEP_ALL: Final = {"_GREEDW_KEEP_VARIABLES": "1"}
 """Marks a daemon that belongs to one command, such as a Slurm job, and has its variables."""

@@ -4,8 +4,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from greedw_p2p import patches
-from greedw_p2p.import_hooks import after_import
+from greedw_p2p.compute import patches
+from greedw_p2p.compute.import_hooks import after_import
 
 
 def report_compilations(report: Callable[[], None]) -> None:

@@ -18,10 +18,10 @@ from msgspec.structs import replace
 
 from greedw_daemon.worker.duty_cycle import ShareAbortedError
 from greedw_daemon.worker.messages import DeviceLost
+from greedw_p2p.compute.jobs.job import Gradient
+from greedw_p2p.compute.jobs.replica import Replica
 from greedw_p2p.diagnosis import Diagnosis
 from greedw_p2p.errors import Cause
-from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 
 

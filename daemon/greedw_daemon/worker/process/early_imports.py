@@ -25,17 +25,17 @@ from typing import Any, Final, NoReturn
 import numpy as np
 
 from greedw_daemon.worker.process.script_isolation import private_temporary_path
-from greedw_p2p import patches
-from greedw_p2p.adapters.libraries.library_imports import is_library_module
-from greedw_p2p.adapters.libraries.pytorch_variables import is_pytorch_variable
-from greedw_p2p.adapters.machine.debugging import MEMBER_VARIABLES
-from greedw_p2p.adapters.running import seed_script
-from greedw_p2p.interception.audit_events import on_audit_event
-from greedw_p2p.interception.caches import HUB_TOKEN_PATH, hub_token_in
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.shipping.relocation import has_packages
-from greedw_p2p.shipping.start_variables import HASH_SEED, START_VARIABLES
+from greedw_p2p.compute import patches
+from greedw_p2p.compute.interception.audit_events import on_audit_event
+from greedw_p2p.compute.interception.caches import HUB_TOKEN_PATH, hub_token_in
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.compute.shipping.relocation import has_packages
+from greedw_p2p.compute.shipping.start_variables import HASH_SEED, START_VARIABLES
+from greedw_p2p.scripts.libraries.library_imports import is_library_module
+from greedw_p2p.scripts.libraries.pytorch_variables import is_pytorch_variable
+from greedw_p2p.scripts.machine.debugging import MEMBER_VARIABLES
+from greedw_p2p.scripts.running import seed_script
 
 _HARMLESS_VARIABLES: Final = {
     # greedw sets these. The origins show the effect of PYTHONPATH.

@@ -52,28 +52,28 @@ from greedw_daemon.worker.process.micro_batches.program_memory import (
 from greedw_daemon.worker.resources import WorkerResources
 from greedw_daemon.worker.run_queue import ProgramRunQueueWait, RunQueueWait
 from greedw_daemon.worker.shared_memory import SharedMemory, read_model_labels
+from greedw_p2p.compute.jobs.cost import JobCost
+from greedw_p2p.compute.jobs.job import DataSetInfo, Gradient
+from greedw_p2p.compute.jobs.model_labels import pop_cached_labels
+from greedw_p2p.compute.jobs.replica import MeteredReplica, Replica
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.programs.garbage import fewer_collections
+from greedw_p2p.compute.programs.host import ProgramHost
+from greedw_p2p.compute.programs.timing import timing
+from greedw_p2p.compute.programs.weight_file import USERS_FILE, WEIGHT_FILE
 from greedw_p2p.description import kinds
 from greedw_p2p.description.optimizer_settings import OptimizerSettings
+from greedw_p2p.description.passes.meter import WorkMeter
 from greedw_p2p.description.program_settings import SCRIPT_FILE, ProgramOptions
 from greedw_p2p.description.spec import JobSpec
 from greedw_p2p.description.tasks import TextTask, TrainingTask, UpdateRule
 from greedw_p2p.disk_limit import LIMIT_FILE
 from greedw_p2p.errors import DataSetError
 from greedw_p2p.ids import NO_STATE, JobId, StateDigest
-from greedw_p2p.jobs.cost import JobCost
-from greedw_p2p.jobs.job import DataSetInfo, Gradient
-from greedw_p2p.jobs.model_labels import pop_cached_labels
-from greedw_p2p.jobs.replica import MeteredReplica, Replica
 from greedw_p2p.kernels.thread_pool import PROCESS_DEFAULTS, ThreadPool
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX, TEXT_CHARS_MAX
 from greedw_p2p.loading import registry
-from greedw_p2p.passes.meter import WorkMeter
 from greedw_p2p.plan.mode_records import StepTime
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.garbage import fewer_collections
-from greedw_p2p.programs.host import ProgramHost
-from greedw_p2p.programs.timing import timing
-from greedw_p2p.programs.weight_file import USERS_FILE, WEIGHT_FILE
 
 if TYPE_CHECKING:
     from greedw_daemon.worker.process.early_imports import EarlyImports
@@ -314,7 +314,7 @@ class JobLoader:
         """Return a job's replica, after checking a program's memory and packages."""
         if spec.kind != kinds.PROGRAM:
             return self._open_replica(spec)
-        from greedw_p2p.shipping import packages  # noqa: PLC0415 - takes 0.1 s
+        from greedw_p2p.compute.shipping import packages  # noqa: PLC0415 - takes 0.1 s
 
         # A script has one model, and a full collection in its process takes up to a second.
         if spec.script is None or spec.state_bytes > SNAPSHOT_IN_MEMORY_BYTES_MAX:

@@ -24,11 +24,11 @@ from greedw_daemon.worker.duty_cycle import KEEPALIVE_US
 from greedw_daemon.worker.messages import Report, Stage, StageReached
 from greedw_daemon.worker.process.job_loading import OpenedJob
 from greedw_daemon.worker.snapshot_files import store_snapshot
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.snapshot import OnPiece, Snapshot
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import EntryId, StateDigest
 from greedw_p2p.limits import SNAPSHOT_IN_MEMORY_BYTES_MAX, STATE_HEADER_BYTES_MAX
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.snapshot import OnPiece, Snapshot
 
 _LABELS_BYTES_MAX: Final = STATE_HEADER_BYTES_MAX * 9 // 10
 """Maximum size of the encoded labels and vocabulary in a snapshot's header. Two million words fit,

@@ -23,19 +23,20 @@ from greedw_daemon.system.nvidia import load_cuda_module
 from greedw_daemon.system.patch_table import publish_patches
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES, limit_writes
 from greedw_daemon.worker.process.child_processes import clean_up_at_exit
-from greedw_p2p import patches, record
+from greedw_p2p import record
+from greedw_p2p.compute import patches
+from greedw_p2p.compute.interception import overlay_policy
+from greedw_p2p.compute.interception.caches import cache_directories, private_hub_login
+from greedw_p2p.compute.interception.overlay import Overlay, RealChanges
+from greedw_p2p.compute.program_errors import AdmissionError
+from greedw_p2p.compute.shipping.bundle import unpack
+from greedw_p2p.compute.shipping.file_layout import FileLayout, decoded, is_within
+from greedw_p2p.compute.shipping.hosted_scripts import copy_root
+from greedw_p2p.compute.shipping.launch import LaunchSettings, original_projects
+from greedw_p2p.compute.shipping.manifest import MANIFEST_FILE, DataManifest
+from greedw_p2p.compute.shipping.start_variables import HASH_SEED, hide_default_hash_seed
 from greedw_p2p.description.program_settings import SCRIPT_FILE
 from greedw_p2p.errors import DataSetError, MalformedMessageError
-from greedw_p2p.interception import overlay_policy
-from greedw_p2p.interception.caches import cache_directories, private_hub_login
-from greedw_p2p.interception.overlay import Overlay, RealChanges
-from greedw_p2p.program_errors import AdmissionError
-from greedw_p2p.shipping.bundle import unpack
-from greedw_p2p.shipping.file_layout import FileLayout, decoded, is_within
-from greedw_p2p.shipping.hosted_scripts import copy_root
-from greedw_p2p.shipping.launch import LaunchSettings, original_projects
-from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest
-from greedw_p2p.shipping.start_variables import HASH_SEED, hide_default_hash_seed
 
 _BUNDLE: Final = "packed"
 _OVERLAYS: Final = "overlays"
@@ -136,7 +137,7 @@ def refuse_visible_project(directory: Path) -> None:
 
 def _ignores_checks(directory: Path) -> bool:
     # Imported late, because it loads PyTorch.
-    from greedw_p2p.adapters.recipes.recipe_summary import ScriptLaunch  # noqa: PLC0415
+    from greedw_p2p.scripts.recipes.recipe_summary import ScriptLaunch  # noqa: PLC0415
 
     with suppress(OSError, MalformedMessageError):
         launch = record.unpack((directory / SCRIPT_FILE).read_bytes(), ScriptLaunch)

@@ -14,7 +14,7 @@ from greedw_daemon.worker.process.fault import WorkerFault
 from greedw_daemon.worker.process.job_loading import OpenedJob
 from greedw_daemon.worker.process.pieces import Piece, WorkerShare, whole_pieces
 from greedw_daemon.worker.shared_memory import is_large
-from greedw_p2p.jobs.job import Gradient
+from greedw_p2p.compute.jobs.job import Gradient
 from greedw_p2p.kernels.arrays import aligned_floats
 from greedw_p2p.reduction.parts import MetricSums, UnitRun
 

@@ -13,9 +13,9 @@ from greedw_daemon.system.cgroup_limits import cpu_quota
 from greedw_daemon.system.measurements import cpu_ns, work_ns
 from greedw_daemon.worker.messages import ShareTimed
 from greedw_daemon.worker.process.job_loading import OpenedJob
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.programs.timing import timing
 from greedw_p2p.kernels.arrays import aligned_floats
-from greedw_p2p.programs.device_turn import DEVICE_TURN
-from greedw_p2p.programs.timing import timing
 from greedw_p2p.reduction.parts import UnitRun
 
 

@@ -44,16 +44,16 @@ from greedw_daemon.worker.messages import (
 from greedw_daemon.worker.process.fault import WorkerFault
 from greedw_daemon.worker.process.job_loading import OpenedJob
 from greedw_daemon.worker.process.live_state import LiveState
+from greedw_p2p.cluster.log.entry import EVALUATIONS_MAX
+from greedw_p2p.cluster.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
+from greedw_p2p.compute.programs.device_turn import DEVICE_TURN
+from greedw_p2p.compute.snapshot import Snapshot
+from greedw_p2p.description.passes.costs import ShareWork
 from greedw_p2p.description.progress import JobPhase, JobState
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.ids import NO_CONTENT, NO_STATE, ContentDigest, StateDigest
 from greedw_p2p.limits import KIB
-from greedw_p2p.log.entry import EVALUATIONS_MAX
-from greedw_p2p.log.entry import SEGMENT_ROUNDS_MAX as ROUNDS_MAX
-from greedw_p2p.passes.costs import ShareWork
-from greedw_p2p.programs.device_turn import DEVICE_TURN
 from greedw_p2p.reduction.parts import Evaluation, HeldOutLoss, MetricSums
-from greedw_p2p.snapshot import Snapshot
 
 EMPTY_METRICS: Final = MetricSums(0, 0.0, 0)
 SLEEP_US_MAX: Final = 50_000

@@ -8,14 +8,14 @@ from typing import Final
 from greedw_daemon.worker.messages import ProbeData, Report
 from greedw_daemon.worker.process.job_loading import JobLoader
 from greedw_daemon.worker.resources import WorkerResources
-from greedw_p2p.adapters.member.thread_program import ThreadProgram
-from greedw_p2p.adapters.user_process.shared_objects import SharedObjects
+from greedw_p2p.compute.jobs.job import DataSetInfo
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.programs.program import Program
+from greedw_p2p.compute.pytorch.torch_backend import TorchBackend
 from greedw_p2p.description.program_settings import ProgramOptions
-from greedw_p2p.jobs.job import DataSetInfo
 from greedw_p2p.loading.program_loader import ProgramLoader
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.program import Program
-from greedw_p2p.pytorch.torch_backend import TorchBackend
+from greedw_p2p.scripts.member.thread_program import ThreadProgram
+from greedw_p2p.scripts.script_process.shared_objects import SharedObjects
 
 
 class ThreadJobLoader(JobLoader):

@@ -15,7 +15,7 @@ from greedw_p2p.errors import CheckpointError, DaemonError, DataSetError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
 from greedw_cli.scripts.script_process import final_weights  # noqa: E402
-from greedw_p2p.pytorch.export import live_weights, saving  # noqa: E402
+from greedw_p2p.compute.pytorch.export import live_weights, saving  # noqa: E402
 
 PROGRAM = SimpleNamespace(
     name="a.py", train=[], held_out=[], variables=tuple, is_own=lambda _: False, param_groups=None

@@ -14,9 +14,9 @@ from greedw_cli.scripts.script_process.pending_notices import PendingNotices
 from greedw_daemon.jobs.pending.records import Forecast, PendingStatus, PendingUpdate
 from greedw_daemon.runs.record import RunRecord
 from greedw_daemon.system.proc_files import anonymous_rss_bytes
-from greedw_p2p.adapters.member.admission import platform_of
+from greedw_p2p.compute.programs.device_turn import DeviceMemory
 from greedw_p2p.limits import MIB
-from greedw_p2p.programs.device_turn import DeviceMemory
+from greedw_p2p.scripts.member.admission import platform_of
 
 GIB = 1024 * MIB
 FREE_GPU = DeviceMemory(GIB, GIB, 11 * GIB, 12 * GIB, GIB)

@@ -10,21 +10,25 @@ from greedw_cli.scripts.command.whole.command_packages import CommandPackages
 from greedw_cli.scripts.command.whole.project_environment import Candidates, ProjectEnvironment
 from greedw_cli.scripts.command.whole.uv_project import UvRun
 from greedw_daemon.programs.environments.other_interpreter import interpreter_at
-from greedw_p2p.errors import DataSetError, MalformedMessageError
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.record import pack, unpack
-from greedw_p2p.shipping.command_imports import CommandImports, own_search_path
-from greedw_p2p.shipping.declared_requirements import (
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.command_imports import CommandImports, own_search_path
+from greedw_p2p.compute.shipping.declared_requirements import (
     PROJECT_FILE,
     Declaration,
     nearest_file,
     read_project,
 )
-from greedw_p2p.shipping.distributions import GREEDW
-from greedw_p2p.shipping.file_access import FileAccesses
-from greedw_p2p.shipping.local_packages import find_local_packages, metadata_files, metadata_of
-from greedw_p2p.shipping.own_modules import find_own_modules
-from greedw_p2p.shipping.packages import PackageList
+from greedw_p2p.compute.shipping.distributions import GREEDW
+from greedw_p2p.compute.shipping.file_access import FileAccesses
+from greedw_p2p.compute.shipping.local_packages import (
+    find_local_packages,
+    metadata_files,
+    metadata_of,
+)
+from greedw_p2p.compute.shipping.own_modules import find_own_modules
+from greedw_p2p.compute.shipping.packages import PackageList
+from greedw_p2p.errors import DataSetError, MalformedMessageError
+from greedw_p2p.record import pack, unpack
 
 
 @dataclass(frozen=True, slots=True)

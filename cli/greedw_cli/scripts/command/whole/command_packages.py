@@ -7,13 +7,13 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from greedw_cli.scripts.command.whole.project_environment import ProjectEnvironment
+from greedw_p2p.compute.program_errors import format_names
+from greedw_p2p.compute.shipping.accelerators import FRAMEWORK_CHOOSERS, FRAMEWORKS, is_gpu_library
+from greedw_p2p.compute.shipping.command_imports import CommandImports
+from greedw_p2p.compute.shipping.declared_requirements import Declaration, name_at, place_of
+from greedw_p2p.compute.shipping.distributions import GREEDW, PYTORCH, name_of
+from greedw_p2p.compute.shipping.packages import Package, PackageList, Pin
 from greedw_p2p.limits import PACKAGES_MAX
-from greedw_p2p.program_errors import format_names
-from greedw_p2p.shipping.accelerators import FRAMEWORK_CHOOSERS, FRAMEWORKS, is_gpu_library
-from greedw_p2p.shipping.command_imports import CommandImports
-from greedw_p2p.shipping.declared_requirements import Declaration, name_at, place_of
-from greedw_p2p.shipping.distributions import GREEDW, PYTORCH, name_of
-from greedw_p2p.shipping.packages import Package, PackageList, Pin
 
 _SAME_NAME: Final = (
     "accelerate", "diffusers", "einops", "gymnasium", "h5py", "jax", "joblib", "keras", "lightgbm",

@@ -51,15 +51,20 @@ from greedw_daemon.whole_runs.origin.staging import (
     locked_project,
 )
 from greedw_daemon.whole_runs.path_lists import SharedTraining
+from greedw_p2p.cluster.log.history import RunState
+from greedw_p2p.cluster.whole_runs.records import (
+    COMMAND_CHARS_MAX,
+    StoredBytes,
+    Submission,
+    as_reason,
+)
+from greedw_p2p.compute.notebook_cells import NOTEBOOK_SUFFIX
+from greedw_p2p.compute.program_errors import format_names
+from greedw_p2p.compute.shipping.declared_requirements import nearest_file, workspace_root
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.compute.shipping.project_files import is_general_directory, marked_project
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import JobId
-from greedw_p2p.log.history import RunState
-from greedw_p2p.notebook_cells import NOTEBOOK_SUFFIX
-from greedw_p2p.program_errors import format_names
-from greedw_p2p.shipping.declared_requirements import nearest_file, workspace_root
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.shipping.project_files import is_general_directory, marked_project
-from greedw_p2p.whole_runs.records import COMMAND_CHARS_MAX, StoredBytes, Submission, as_reason
 
 
 def run_whole(

@@ -21,15 +21,15 @@ from greedw_daemon.whole_runs.directories import (
     sent_run_ids,
 )
 from greedw_daemon.whole_runs.path_lists import PathList, WholeCommand
+from greedw_p2p.cluster.whole_runs.records import SERIES_BYTES
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase, SentRun
+from greedw_p2p.compute.shipping.command_data import argument_parts
+from greedw_p2p.compute.shipping.file_layout import is_within
+from greedw_p2p.compute.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.errors import GreedwError
 from greedw_p2p.ids import JobId, NodeId
 from greedw_p2p.limits import SWEEP_S
-from greedw_p2p.shipping.command_data import argument_parts
-from greedw_p2p.shipping.file_layout import is_within
-from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.sizes import format_size
-from greedw_p2p.whole_runs.records import SERIES_BYTES
-from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
 _LARGE_RESULTS_BYTES: Final = 10**9
 

@@ -23,11 +23,11 @@ from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, sent_
 from greedw_daemon.whole_runs.origin.delivery import deliver
 from greedw_daemon.whole_runs.origin.delivery_records import read_missing
 from greedw_daemon.whole_runs.origin.order_check import may_be_delivered
+from greedw_p2p.cluster.whole_runs.records import Ending, Goal
+from greedw_p2p.cluster.whole_runs.sent_run import SentPhase, SentRun
 from greedw_p2p.errors import DaemonError, Exit, StateDirError
 from greedw_p2p.ids import JobId
 from greedw_p2p.limits import SWEEP_S
-from greedw_p2p.whole_runs.records import Ending, Goal
-from greedw_p2p.whole_runs.sent_run import SentPhase, SentRun
 
 _STATUS_INTERVAL_S: Final = 1.0
 _OUTAGE_S_MAX: Final = 60.0

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from greedw_daemon.whole_runs.path_lists import UnsentSamples
+from greedw_p2p.compute.shipping.project_files import is_general_directory
 from greedw_p2p.limits import KIB
-from greedw_p2p.shipping.project_files import is_general_directory
 
 _SUFFIXES: Final = (".csv", ".json", ".jsonl", ".list", ".lst", ".scp", ".tsv", ".txt", ".yaml")
 _LISTS_MAX: Final = 64

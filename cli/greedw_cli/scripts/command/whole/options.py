@@ -14,8 +14,8 @@ from greedw_cli.scripts.command.rank_options import rank_launch
 from greedw_cli.scripts.command.whole.packing import WholeRunOptions
 from greedw_daemon.control.whole_run_calls import ANY_HOST
 from greedw_daemon.whole_runs.path_lists import SharedTraining
+from greedw_p2p.compute.program_errors import shell_word
 from greedw_p2p.errors import DaemonError, Exit
-from greedw_p2p.program_errors import shell_word
 
 
 def last_host(given: Sequence[str]) -> str:

@@ -41,25 +41,25 @@ from greedw_daemon.whole_runs.path_lists import (
     SharedTraining,
     WholeCommand,
 )
+from greedw_p2p.cluster.whole_runs.records import StoredBytes
+from greedw_p2p.compute.program_errors import format_name, format_names
+from greedw_p2p.compute.shipping import bundle
+from greedw_p2p.compute.shipping.command_data import named_paths
+from greedw_p2p.compute.shipping.credentials import CredentialCheck, is_source_or_configuration
+from greedw_p2p.compute.shipping.exclusions import with_options
+from greedw_p2p.compute.shipping.file_access import REPOSITORIES
+from greedw_p2p.compute.shipping.file_layout import encoded, is_below, is_translated, replace_prefix
+from greedw_p2p.compute.shipping.ignore_rules import IGNORE_FILE, absolute_lines
+from greedw_p2p.compute.shipping.imports import read_source
+from greedw_p2p.compute.shipping.launch import LaunchSettings
+from greedw_p2p.compute.shipping.manifest import MANIFEST_FILE, DataManifest, ManifestFile
+from greedw_p2p.compute.shipping.packages import PACKAGE_LIST_FILE
+from greedw_p2p.compute.shipping.project_files import is_general_directory
+from greedw_p2p.compute.shipping.start_variables import START_VARIABLES
 from greedw_p2p.errors import DaemonError, Exit
 from greedw_p2p.ids import JobId
-from greedw_p2p.program_errors import format_name, format_names
 from greedw_p2p.record import pack
-from greedw_p2p.shipping import bundle
-from greedw_p2p.shipping.command_data import named_paths
-from greedw_p2p.shipping.credentials import CredentialCheck, is_source_or_configuration
-from greedw_p2p.shipping.exclusions import with_options
-from greedw_p2p.shipping.file_access import REPOSITORIES
-from greedw_p2p.shipping.file_layout import encoded, is_below, is_translated, replace_prefix
-from greedw_p2p.shipping.ignore_rules import IGNORE_FILE, absolute_lines
-from greedw_p2p.shipping.imports import read_source
-from greedw_p2p.shipping.launch import LaunchSettings
-from greedw_p2p.shipping.manifest import MANIFEST_FILE, DataManifest, ManifestFile
-from greedw_p2p.shipping.packages import PACKAGE_LIST_FILE
-from greedw_p2p.shipping.project_files import is_general_directory
-from greedw_p2p.shipping.start_variables import START_VARIABLES
 from greedw_p2p.sizes import format_size
-from greedw_p2p.whole_runs.records import StoredBytes
 
 _SMALL_PROJECT_BYTES: Final = 10**7
 _LIBRARY_PREFIXES: Final = (

@@ -17,9 +17,8 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 
 from greedw_cli.scripts.command.whole.uv_project import LOCK_FILE, UvRun, with_lock
 from greedw_daemon.programs.environments.interpreters import is_own_interpreter
-from greedw_p2p.limits import SETTINGS_BYTES_MAX
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.declared_requirements import (
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.declared_requirements import (
     PROJECT_FILE,
     Declaration,
     nearest_file,
@@ -31,8 +30,9 @@ from greedw_p2p.shipping.declared_requirements import (
     read_text,
     workspace_root,
 )
-from greedw_p2p.shipping.distributions import GREEDW, name_of
-from greedw_p2p.shipping.interpreter import Interpreter
+from greedw_p2p.compute.shipping.distributions import GREEDW, name_of
+from greedw_p2p.compute.shipping.interpreter import Interpreter
+from greedw_p2p.limits import SETTINGS_BYTES_MAX
 
 PYTHON_VERSION_FILE: Final = ".python-version"
 

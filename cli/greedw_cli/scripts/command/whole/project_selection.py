@@ -25,13 +25,18 @@ from greedw_cli import formatting
 from greedw_cli.scripts.command.whole.settings_files import find_settings_files
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY
+from greedw_p2p.compute.program_errors import ProgramError, format_name, format_names
+from greedw_p2p.compute.shipping.credentials import CredentialCheck
+from greedw_p2p.compute.shipping.exclusions import (
+    Omission,
+    PathExclusions,
+    is_environment,
+    with_options,
+)
+from greedw_p2p.compute.shipping.file_layout import is_below, is_within
+from greedw_p2p.compute.shipping.ignore_rules import IGNORE_FILE
+from greedw_p2p.compute.shipping.project_files import is_general_directory
 from greedw_p2p.limits import DATA_FILES_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX
-from greedw_p2p.program_errors import ProgramError, format_name, format_names
-from greedw_p2p.shipping.credentials import CredentialCheck
-from greedw_p2p.shipping.exclusions import Omission, PathExclusions, is_environment, with_options
-from greedw_p2p.shipping.file_layout import is_below, is_within
-from greedw_p2p.shipping.ignore_rules import IGNORE_FILE
-from greedw_p2p.shipping.project_files import is_general_directory
 from greedw_p2p.sizes import format_limit, format_size
 
 _MACHINE_PATHS: Final = (*SYSTEM_DIRECTORIES, "/bin", "/etc", "/lib", "/lib64", "/sbin", "/usr")

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from greedw_p2p.shipping.imports import PARSE_ERRORS
+from greedw_p2p.compute.shipping.imports import PARSE_ERRORS
 
 _DEFAULT_NAME: Final = ".env"
 _LOADERS: Final = frozenset({"decouple", "dotenv", "environs"})

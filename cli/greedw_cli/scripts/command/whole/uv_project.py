@@ -16,12 +16,12 @@ from typing import Final, Self
 
 from uv import find_uv_bin
 
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.shipping.declared_requirements import (
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.shipping.declared_requirements import (
     Declaration,
     parse_entries,
 )
-from greedw_p2p.shipping.distributions import name_of
+from greedw_p2p.compute.shipping.distributions import name_of
 
 LOCK_FILE: Final = "uv.lock"
 

@@ -17,7 +17,7 @@ from multiprocessing.reduction import ForkingPickler
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from greedw_daemon.system.system_calls import MAP_PREFAULT, MFD_CLOEXEC, memfd_create
-from greedw_p2p.programs.program import Batch
+from greedw_p2p.compute.programs.program import Batch
 
 if TYPE_CHECKING:
     import torch

@@ -22,8 +22,8 @@ from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.process.micro_batches import batch_memory
 from greedw_daemon.worker.snapshot_files import release_inherited_snapshots
-from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.reading import MicroBatch, Read
+from greedw_p2p.compute.programs.program import Batch
+from greedw_p2p.compute.programs.reading import MicroBatch, Read
 
 _REQUEST: Final = struct.Struct("<qqq")
 _MESSAGE_BYTES: Final = 1000

@@ -18,8 +18,8 @@ from itertools import islice
 from typing import Final
 
 from greedw_daemon.worker.process.micro_batches.loader import Loader, LoaderError
-from greedw_p2p.programs.program import Batch
-from greedw_p2p.programs.reading import MicroBatch, Read
+from greedw_p2p.compute.programs.program import Batch
+from greedw_p2p.compute.programs.reading import MicroBatch, Read
 
 _DEPTH: Final = 2
 """Pending micro-batches per loader: one being read, and one ready for the worker."""
@@ -41,7 +41,7 @@ excluded as a possible outlier."""
 
 
 class LoaderPool:
-    """Implements :class:`greedw_p2p.programs.reading.Reader`."""
+    """Implements :class:`greedw_p2p.compute.programs.reading.Reader`."""
 
     def __init__(self, read: Read, max_loaders: int) -> None:
         """Initialize a pool of up to ``max_loaders`` loaders. ``read`` must work in any process."""

@@ -12,12 +12,12 @@ from greedw_daemon.system import proc_files
 from greedw_daemon.system.measurements import available_bytes
 from greedw_daemon.system.system_calls import trim_heap
 from greedw_daemon.worker.footprint import footprint_bytes
+from greedw_p2p.compute.jobs.job import Gradient
+from greedw_p2p.compute.jobs.replica import Replica
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.programs.host import ProgramHost
 from greedw_p2p.description.spec import JobSpec
-from greedw_p2p.jobs.job import Gradient
-from greedw_p2p.jobs.replica import Replica
 from greedw_p2p.limits import MIB
-from greedw_p2p.program_errors import ProgramError
-from greedw_p2p.programs.host import ProgramHost
 
 _DRY_RUN_SAMPLES: Final = 2
 """Number of samples in the dry run: the minimum for batch normalization."""

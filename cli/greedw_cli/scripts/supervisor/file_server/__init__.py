@@ -1,0 +1,1 @@
+"""The origin's side of the ranks' shared disk (``rank_files``). Start with ``server.py``."""
