@@ -20,6 +20,9 @@ from typing import Final, Literal, NamedTuple, Self
 
 from greedw_daemon.runs.tracer_pipe import end_tracing
 
+SCRIPT_HOOK: Final = "greedw_cli.scripts.script_process.process_hook"
+"""The module that enters each Python process of a command without ranks."""
+
 _PREFIX: Final = "execution-"
 _FIELD_BYTES: Final = 8
 

@@ -21,7 +21,6 @@ EXECUTION_VARIABLE: Final = "_GREEDW_EXECUTION"
 _HOOK: Final = "_GREEDW_HOOK"
 """Names the module whose ``install`` function ``sitecustomize`` calls."""
 
-_SCRIPT_HOOK: Final = "greedw_cli.scripts.script_process.process_hook"
 _SEARCH_PATH: Final = "PYTHONPATH"
 _SPAWN_EVENTS: Final = frozenset({"os.exec", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
@@ -64,9 +63,7 @@ def path_with_wrappers(
     return os.pathsep.join([*added, *os.get_exec_path(environment)])
 
 
-def with_hook(
-    environment: Mapping[Any, Any], execution: Path, hook: str = _SCRIPT_HOOK
-) -> dict[str, str]:
+def with_hook(environment: Mapping[Any, Any], execution: Path, hook: str) -> dict[str, str]:
     """Return an environment in which a Python process takes part in an execution."""
     found = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}
     entries = filter(None, [_startup_directory(), found.get(_SEARCH_PATH)])
@@ -86,7 +83,7 @@ def take_execution() -> Path | None:
     return Path(path) if (path := os.environ.pop(EXECUTION_VARIABLE, "")) else None
 
 
-def pass_to_children(execution: Path, hook: str = _SCRIPT_HOOK) -> None:
+def pass_to_children(execution: Path, hook: str) -> None:
     """Add the variables for each program that this process starts."""
 
     def export() -> None:

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from greedw_cli.scripts.execution import SCRIPT_HOOK
 from greedw_daemon.runs.hook_variables import with_hook
 from greedw_daemon.worker.hosting.process import worker_environment
 from tests.support.forked_process import ForkedPopen
@@ -19,4 +20,6 @@ def test_worker_environment_does_not_prevent_forking():
 
 @pytest.mark.usefixtures("fork", "fork_scripts")
 def test_variables_of_the_hook_do_not_prevent_forking_a_script(tmp_path):
-    assert ForkedPopen.server.can_start([sys.executable, "a.py"], with_hook(os.environ, tmp_path))
+    assert ForkedPopen.server.can_start(
+        [sys.executable, "a.py"], with_hook(os.environ, tmp_path, SCRIPT_HOOK)
+    )

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from greedw_cli.scripts.execution import CommandExecution, stdin_identity
+from greedw_cli.scripts.execution import SCRIPT_HOOK, CommandExecution, stdin_identity
 from greedw_cli.scripts.script_input import use_attached_input
 from greedw_cli.scripts.script_process.device_sharing import DeviceSharing
 from greedw_daemon.runs.hook_variables import pass_to_children, take_execution
@@ -143,7 +143,7 @@ class _CommandProcess:
         """Install all hooks."""
         settings, invocation = self._settings, self._invocation
         publish_patches()
-        pass_to_children(self._execution.path)
+        pass_to_children(self._execution.path, SCRIPT_HOOK)
         if self._is_first:
             self._attach_input()
         if self._is_first and settings.is_check:

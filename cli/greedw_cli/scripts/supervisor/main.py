@@ -23,6 +23,7 @@ from greedw_cli.console import print_stderr, report_error
 from greedw_cli.daemon import CALL_TIMEOUT_S
 from greedw_cli.scripts.device_wait import wait_for_whole_run
 from greedw_cli.scripts.execution import (
+    SCRIPT_HOOK,
     CommandExecution,
     ExecutionSettings,
     TrainingOutcome,
@@ -101,7 +102,9 @@ class _Supervisor:
         if is_forced:
             self._execution.mark("forced")
         hooked = self._execution.path
-        environment = with_hook(os.environ | {"PATH": path_with_wrappers(hooked)}, hooked)
+        environment = with_hook(
+            os.environ | {"PATH": path_with_wrappers(hooked)}, hooked, SCRIPT_HOOK
+        )
         self._tracer: RestartTracer | None = None
         if record.entry or record.job or record.resume_step:  # a set-up has been completed before
             has_saved_step = record.resume_step > 0
