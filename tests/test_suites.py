@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -28,8 +29,10 @@ def test_every_package_selects_the_test_directory_of_its_name():
     missing = [
         str(path)
         for path, patterns in RULES.items()
-        if (ROOT / path).is_dir() and path.parts[0] in {"greedw_p2p", "daemon"}
-        if (ROOT / "tests" / path.name).is_dir() and path.name not in patterns
+        if path.parts[0] in {"greedw_p2p", "daemon"}
+        for tests in [Path(*(part for part in path.parts if not part.startswith("greedw_")))]
+        if (ROOT / "tests" / tests).is_dir()
+        if not any(map(tests.is_relative_to, patterns))
     ]
     assert missing == []
 
