@@ -1,18 +1,29 @@
-"""The greedw library: consensus, planning and computation, without network I/O.
+"""The greedw library: planning, consensus and computation, without network I/O.
 
-The core (protocols and planning) is a set of deterministic state machines that use no sockets,
-files, clocks or threads. Only the compute packages read files or start threads.
+The algorithms of GreedW and DSANA:
 
-Good entry points:
+- ``plan/trees/tree.py``: the greedy tree over link costs
+- ``plan/shares/allocation.py``: the shares by speed
+- ``reduction/attempt.py``: the all-reduce along the tree
+- ``reduction/layout.py``: the buckets, which travel during the backward pass
+- ``cluster/node/scheduling/stealing.py``: the rescheduling of a straggler's work
 
-- ``node/core.py``: a node as one state machine that maps events to effects
-- ``wire/messages.py``: all messages that nodes exchange
-- ``plan/planner.py``: the reduction trees and each node's share of a round
-- ``loading/registry.py``: the job kinds and how each is opened
-- ``testing/cluster.py``: a simulated cluster of real nodes in one process, in virtual time
+The *core* is deterministic, and uses no sockets, files, clocks or threads:
 
-Each package describes its purpose in its ``__init__.py``. The names in ``__all__`` are the public
-API. Everything else may change in any version.
+- ``plan``, ``links``, ``reduction``: the planner, its measured links, and the all-reduce
+- ``cluster``, ``wire``: the protocols between the daemons, and their messages
+- ``description``: the records of a job, which the core shares with the compute packages
+- ``testing``: a simulated cluster of real nodes in one process, in virtual time
+
+The *compute packages* know nothing of other machines:
+
+- ``compute``: a job's gradients and steps, for built-in models and users' programs
+- ``scripts``: unchanged training scripts as such programs
+- ``loading``: opens a job of any kind, or a trained model
+- ``kernels``, ``data``: compiled inner loops, and the readers of data files
+
+The modules beside the packages have the ids, errors and limits that all of them use. The names in
+``__all__`` are the public API. Everything else may change in any version.
 """
 
 from importlib import import_module

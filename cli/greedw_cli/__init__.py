@@ -2,6 +2,7 @@
 
 - ``setup``: ``up`` and ``down``, which set up this machine and others in one step.
 - ``cluster``: Cluster membership, recovery and upgrades.
+- ``scripts``, ``slurm``: ``greedw run`` with all its processes, also inside a Slurm allocation.
 - ``jobs``: Starting, following, listing and stopping jobs.
 - ``files``: ``check``, which validates a program or a data file.
 - ``models``: ``export`` and ``predict``, which use trained models.

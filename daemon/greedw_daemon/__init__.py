@@ -21,6 +21,7 @@ The packages:
 - ``datasets``, ``programs``: The data sets and the users' programs of jobs.
 - ``store``, ``cleaning``: The file store of all jobs, and ``greedw clean``.
 - ``runs``: The runs of scripts, which outlast their jobs.
+- ``ranks``: The sums and processes of ``greedw run --ranks``.
 - ``whole_runs``: The commands that run whole on one node (``greedw run --on``).
 - ``history``: The job history and metrics logs.
 - ``worker``: The compute process and its shared memory.

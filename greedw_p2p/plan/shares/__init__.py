@@ -1,1 +1,1 @@
-"""Work allocation: the agreed compute speeds and the shares derived from them."""
+"""The agreed compute speeds. GreedW's shares by speed are in ``allocation.py``."""

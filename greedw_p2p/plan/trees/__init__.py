@@ -1,1 +1,1 @@
-"""Construction of the trees and stripes that carry the all-reduce."""
+"""The trees and stripes that carry the all-reduce. GreedW's greedy tree is in ``tree.py``."""

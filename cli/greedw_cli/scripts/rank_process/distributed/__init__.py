@@ -2,8 +2,7 @@
 
 These modules do not import PyTorch:
 
-- ``variables``, ``hooks``: a rank's environment, and the entry point in each of its processes.
-- ``launch_commands``: the command lines of torchrun and ``accelerate launch``.
+- ``hooks``: the entry point in each of a rank's processes.
 - ``frameworks``, ``device_option``: the changes to Accelerate, transformers and Lightning.
 
 These are loaded when the script imports PyTorch:
