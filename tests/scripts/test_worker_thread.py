@@ -89,6 +89,14 @@ def test_thread_gives_pythons_evaluations_and_checkpoints(start_greedw, pair, fr
     assert newest_job(pair.first)["state"] == "finished"
 
 
+def test_loader_that_prefetches_with_its_own_generator_gets_a_thread(start_greedw, pair):
+    run = Run(start_greedw, pair.first, "lightning", "prefetch")
+
+    run.assert_pythons_result()
+    assert run.workers == [THREAD], run.log
+    run.assert_both_have_computed()
+
+
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize(
     "change",

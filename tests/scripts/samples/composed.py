@@ -131,7 +131,10 @@ class Training:
             self.average = AveragedModel(network)
 
     def loader(self):
-        return DataLoader(self.data, BATCH, sampler=self.sampler)
+        workers = (
+            {"num_workers": 1, "multiprocessing_context": "fork"} if "prefetch" in FEATURES else {}
+        )
+        return DataLoader(self.data, BATCH, sampler=self.sampler, **workers)
 
     def loss(self, batch):
         if IS_PACED:

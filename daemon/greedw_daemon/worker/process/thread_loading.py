@@ -12,7 +12,7 @@ from greedw_p2p.compute.jobs.job import DataSetInfo
 from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.compute.programs.program import Program
 from greedw_p2p.compute.pytorch.torch_backend import TorchBackend
-from greedw_p2p.description.program_settings import ProgramOptions
+from greedw_p2p.description.program_settings import DIGEST_LAYOUT, ProgramOptions
 from greedw_p2p.loading.program_loader import ProgramLoader
 from greedw_p2p.scripts.member.thread_program import ThreadProgram
 from greedw_p2p.scripts.script_process.shared_objects import SharedObjects
@@ -44,8 +44,12 @@ class ThreadJobLoader(JobLoader):
         options = request.options
         if not isinstance(options, ProgramOptions) or options.analysis is None:
             raise ProgramError("no other machine has analyzed the job")
+        program = self._programs.load(request.data_dir)
         # The guards have compared these weights, and the script may have changed unused ones.
-        self._programs.load(request.data_dir).known_frozen = options.analysis.frozen
+        program.known_frozen = options.analysis.frozen
+        # The admission has compared the samples, and the job's order continues the script's. Its
+        # seeded order differs if the loader's workers have advanced a generator by prefetching.
+        program.checksum = DIGEST_LAYOUT.unpack(bytes.fromhex(self._data_digest))[1]
         info = super().open_data(request)
         assert self._backend is not None, "the model has been built"
         if not self._objects.are_copied(self._backend.replicated_tensors):
