@@ -25,7 +25,7 @@ UNRELATED = {
         "_TemporaryFileCloser", "_StringGlobber", "_asdict", "_exit", "_fields", "_find_and_load",
         "_collections_abc", "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
         "_thread", "_obj", "_wrapper", "_abc_", "_NormalAccessor", "_iterate_directories",
-        "_select_from", "_samefile", "_stat", "_current_frames",
+        "_select_from", "_samefile", "_stat", "_current_frames", "_bootstrap",
     },
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_custom_shell_complete", "_usage_display_name"},
@@ -34,6 +34,7 @@ UNRELATED = {
         "_AttributeHolder", "_DeviceDtypeModuleMixin", "_LoggerConnector", "_compiled_call",
         "_current_fx_name", "_item_cache", "_last_compile_config", "_metric_attributes",
         "_opt_called", "_similarity", "_similarity_fn_name", "_similarity_pairwise", "_step_count",
+        "_dynamo_", "_has_dynamo_",
     },
     "names without which only an interrupt's type is lost": {
         "_extract_tensors",

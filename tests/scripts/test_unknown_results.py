@@ -374,6 +374,7 @@ UNKNOWN = {
     "the loss of the compared samples fails": """
         from greedw_p2p.scripts.recipes import checked_outcome
         checked_outcome.host_draws = None
+        always = lambda x: 1 + 0 * torch.rand(())  # or else the probe would be that loss
     """,
 }
 

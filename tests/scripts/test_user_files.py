@@ -134,6 +134,7 @@ class Machine:
         self.results = disk / layout.results
         self.events = disk / "events"
         self._state = disk / layout.state
+        self._own_cache = (disk / layout.cache / "greedw").resolve()
         self._variable = layout.variable
         self._cluster = cluster
         self._greedw = greedw
@@ -166,7 +167,9 @@ class Machine:
     def files(self):
         entries = [one for one in self.project.iterdir() if not one.samefile(self._state)]
         paths = [path for one in (*entries, self.results) for path in (one, *one.rglob("*"))]
-        return {path: path.is_dir() or path.read_bytes() for path in paths}
+        real = {path: path.parent.resolve() / path.name for path in paths}
+        kept = (path for path in paths if not real[path].is_relative_to(self._own_cache))
+        return {path: path.is_dir() or path.read_bytes() for path in kept}
 
     def greedw(self, *words, code=0):
         done = self._greedw("--state-dir", self._cluster.first.state_dir, *words, limit_s=WAIT_S)

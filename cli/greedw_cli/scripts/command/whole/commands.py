@@ -4,10 +4,11 @@ import gc
 import os
 import sys
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 import typer
 from msgspec import structs
@@ -17,7 +18,6 @@ from greedw_cli.console import print_json, print_line, print_stderr
 from greedw_cli.daemon import read_status
 from greedw_cli.scripts.command.whole.command_code import CommandCode, find_code, find_uv_code
 from greedw_cli.scripts.command.whole.earlier_runs import EarlierRuns
-from greedw_cli.scripts.command.whole.edited_sources import edited_sources
 from greedw_cli.scripts.command.whole.following import WholeRunFollower
 from greedw_cli.scripts.command.whole.packing import PackedRun, WholeRunOptions
 from greedw_cli.scripts.command.whole.project_environment import (
@@ -44,13 +44,13 @@ from greedw_daemon.control.whole_run_calls import (
 )
 from greedw_daemon.runs.run_output import shortened
 from greedw_daemon.runs.status import RunStatus, idle_gpu_text
-from greedw_daemon.whole_runs.directories import program_files, read_sent_run
+from greedw_daemon.whole_runs.directories import program_files, read_project, read_sent_run
 from greedw_daemon.whole_runs.origin.staging import (
     finish_interrupted,
     interrupted_plans,
     locked_project,
 )
-from greedw_daemon.whole_runs.path_lists import SharedTraining
+from greedw_daemon.whole_runs.path_lists import PathState, SharedTraining
 from greedw_p2p.cluster.log.history import RunState
 from greedw_p2p.cluster.whole_runs.records import (
     COMMAND_CHARS_MAX,
@@ -63,8 +63,10 @@ from greedw_p2p.compute.program_errors import format_names
 from greedw_p2p.compute.shipping.declared_requirements import nearest_file, workspace_root
 from greedw_p2p.compute.shipping.launch import LaunchSettings
 from greedw_p2p.compute.shipping.project_files import is_general_directory, marked_project
-from greedw_p2p.errors import DaemonError, Exit
+from greedw_p2p.errors import DaemonError, Exit, GreedwError
 from greedw_p2p.ids import JobId
+
+_SOURCE_SUFFIXES: Final = b".py", b".sh", b".ipynb", b".yaml", b".yml", b".toml"
 
 
 def run_whole(
@@ -290,7 +292,7 @@ def _prepare_resume(client: ControlClient, state_dir: Path, run: RunStatus) -> N
 
 
 def _warn_of_edits(state_dir: Path, runs: Sequence[RunStatus]) -> None:
-    if edited := edited_sources(state_dir, [run.id for run in runs]):
+    if edited := _edited_sources(state_dir, [run.id for run in runs]):
         print_stderr(
             f"warning: a resumed run has its old source, without your changes to "
             f"{format_names(edited)}. To use them, stop it and submit it again with greedw run"
@@ -378,3 +380,23 @@ def _provide_credentials(client: ControlClient, state_dir: Path, name: JobId) ->
         values = {one: os.fsencode(os.environ[one]) for one in names}
         client.send(ProvideCredentials(program.digest.hex(), values))
     return missing
+
+
+def _edited_sources(state_dir: Path, names: Iterable[str]) -> list[str]:
+    """Return the edited source and configuration files, which some resumed runs would lack."""
+    edited = set[str]()
+    compared = set[object]()
+    for name in names:
+        with suppress(OSError, GreedwError):
+            run = read_sent_run(state_dir, name)
+            if run is not None and run.order.submission.project not in compared:
+                compared.add(run.order.submission.project)
+                states = read_project(state_dir, run.order.submission).states
+                edited.update(os.path.relpath(one.name) for one in states if _is_edited(one))
+    return sorted(edited)
+
+
+def _is_edited(state: PathState) -> bool:
+    if state.content is None or not state.path.endswith(_SOURCE_SUFFIXES):
+        return False
+    return not state.has_content_of(PathState.read(state.name))
