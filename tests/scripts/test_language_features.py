@@ -327,6 +327,13 @@ CHANGED = {
         "import inspect; late = lambda: torch.as_tensor(inspect.unwrap(model.bias)).detach()",
         "model.bias.__wrapped__ = 3",
     ),
+    "frame with a new attribute whose name is computed": (
+        (
+            "import pandas; frame = pandas.DataFrame({'x': [1]})\n"
+            "late = lambda: getattr(frame, 'SCALE'.lower(), 1)"
+        ),
+        "frame.scale = 3",
+    ),
     "tensor in a list": (
         "rows = [torch.ones(()) for _ in range(9)]; late = lambda: getattr(rows[7], 'scale', 1)",
         "rows[7].scale = 3",

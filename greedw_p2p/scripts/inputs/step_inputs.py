@@ -24,6 +24,7 @@ from greedw_p2p.scripts.inputs.input_tables import InputTables, has_same_parts
 from greedw_p2p.scripts.objects.contents import (
     CONTAINERS,
     MISSING,
+    Attributes,
     are_equal,
     is_a,
     memory_of,
@@ -166,9 +167,12 @@ class StepInputs:
         if has_same_parts(found.value, before):
             return []
         now = parts_of(found.value)
+        compared = {**before, **now} if found.keys is None else found.keys
+        if is_a(found.value, Attributes):  # a step may read a frame's new one by a computed name
+            compared = dict.fromkeys([*compared, *(key for key in now if key not in before)])
         keys = [
             key
-            for key in ({**before, **now} if found.keys is None else found.keys)
+            for key in compared
             if key not in found.unread or (key not in now and is_a(found.value, dict))
             if not are_equal(before.get(key, MISSING), now.get(key, MISSING))
             if not (is_adapter_hook(now.get(key)) or is_compiler_mark(key))
