@@ -221,7 +221,13 @@ class NewWhole(Record, frozen=True):
     added: bool = False
 
 
-@given(st.builds(NewWhole, st.tuples(st.builds(NewPart, count=..., added=...)), st.booleans()))
+@given(
+    st.builds(
+        NewWhole,
+        st.tuples(st.builds(NewPart, count=st.integers(0, 2**63), added=...)),
+        st.booleans(),
+    )
+)
 def test_record_without_defaults_is_decoded_as_the_same_record(record: NewWhole) -> None:
     assert unpack(pack_without_defaults(record), NewWhole) == record
 

@@ -16,6 +16,9 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 pytest.importorskip("accelerate", reason="pip install -r tests/frameworks.txt")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("fork_scripts", "project")]
 
+MEMBER_PASSES = 17
+"""One of them measures the rounding noise, and only if the analysis precedes the reference."""
+
 
 class Events(list):
     """The reports of ``counted.py``, in their order."""
@@ -77,7 +80,7 @@ def test_start_keeps_to_its_budget_of_passes_and_searches(pair, events, start_gr
     assert events.count_until(events.end_of(1), "script pass") == 1
     assert events.count_until(events.first_share(own, "b"), "script pass") - own <= 9, events
     assert not [event for event in events if event.startswith("a ")], "its worker is a thread"
-    assert events.count_until(events.end_of(own), "b pass") <= 16, events
+    assert events.count_until(events.end_of(own), "b pass") <= MEMBER_PASSES, events
     assert [events.count(f"{name} search") for name in ("script", "b")] == [1, 1]
     events.assert_result_of_python("trainer")
 
@@ -89,7 +92,7 @@ def test_analysis_begins_before_the_script_has_its_reference(pair, events, start
 
     assert "warning" not in output
     assert events.first_share(own, "b")
-    assert events.count_until(events.end_of(own), "b pass") <= 16, events
+    assert events.count_until(events.end_of(own), "b pass") <= MEMBER_PASSES, events
     events.assert_result_of_python("trainer")
 
 

@@ -9,13 +9,13 @@ import traceback
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, starmap
 from types import FrameType
 from typing import Any, ParamSpec, TypeVar
 
 from greedw_p2p.compute.program_errors import ProgramError, is_out_of_memory
 from greedw_p2p.compute.shipping.file_access import GREEDW_MODULES
-from greedw_p2p.scripts.script_code.origins import package_name
+from greedw_p2p.scripts.script_code.origins import call_stack, package_name
 
 ResultT = TypeVar("ResultT")
 Arguments = ParamSpec("Arguments")
@@ -46,6 +46,11 @@ def is_from_signal_handler(error: BaseException) -> bool:
     """Return whether a signal handler of the script has raised an exception."""
     frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
     return any(_handles_signal(inner, outer) for outer, inner in pairwise(frames))
+
+
+def is_in_signal_handler() -> bool:
+    """Return whether a signal handler of the script is among the callers."""
+    return any(starmap(_handles_signal, pairwise(call_stack())))
 
 
 def _handles_signal(frame: FrameType, caller: FrameType) -> bool:

@@ -124,6 +124,11 @@ class SamplerOrders:
         self.adopted = encoded
         self._forget("_record", "_replay")
 
+    @property
+    def has_recorded_epoch(self) -> bool:
+        """Whether the adopted order continues an epoch of the script."""
+        return self._record.epoch is not None
+
     def start_of(self, epoch: int) -> EpochRecord:
         """Return the record from which a sampler draws one of the job's epochs."""
         recorded = self._record.epoch

@@ -74,6 +74,13 @@ def prepare_admission(
     return admission if math.isfinite(admission.outcome.norm) else None
 
 
+def with_rounding_noise(recipe: Recipe, prepared: Admission) -> Admission:
+    """Measure the noise before the first step's hooks run, whose changes would count as noise."""
+    assert prepared.model is not None, "the worker has its own model"
+    rerounded = compute_outcome(recipe, 0, rerounds=True)
+    return prepared._replace(model=prepared.model._replace(rerounded=rerounded))
+
+
 def _measure(recipe: Recipe, host: ProgramHost) -> Admission:
     outcomes: list[CheckedOutcome] = []
     headroom = host.measure_headroom(lambda: outcomes.append(compute_outcome(recipe, 0)))

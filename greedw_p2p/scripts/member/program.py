@@ -58,6 +58,7 @@ from greedw_p2p.scripts.member.admission import (
     platform_of,
     prepare_admission,
     resembles_script,
+    with_rounding_noise,
 )
 from greedw_p2p.scripts.member.member_guard import MemberGuard
 from greedw_p2p.scripts.member.script_thread import ScriptThread
@@ -309,6 +310,7 @@ class ScriptProgram(AdmittedProgram):
             return
         try:
             with self.wrap_errors("the first step"):
+                self._prepared = with_rounding_noise(self._recipe, self._prepared)
                 fits = fits_whole_batches(self._recipe, self._prepared)
             if fits:
                 self._check_first_step()

@@ -66,10 +66,17 @@ def outcome_of(recipe: Recipe, loss: float, norm: float, draws: FixedDraws) -> C
     return CheckedOutcome(loss, norm, _HALF_TOLERANCE if draws.has_half_precision else tolerance)
 
 
-def first_outcome_difference(recipe: Recipe, own: CheckedOutcome, expected: CheckedOutcome) -> str:
-    """Describe how a recipe's outcome of step 0 differs beyond rounding, or else return ""."""
+def first_outcome_difference(
+    recipe: Recipe,
+    own: CheckedOutcome,
+    expected: CheckedOutcome,
+    rerounded: CheckedOutcome | None = None,
+) -> str:
+    """Describe how a recipe's outcome of step 0 differs beyond rounding, or else return "".
+
+    ``rerounded`` is needed if the recipe may have changed since it has computed its ``own``.
+    """
     tolerance = max(own.tolerance, expected.tolerance)
-    rerounded = None
     for field, (name, factor) in enumerate((("loss", 1), ("gradient norm", NORM_FACTOR))):
         found, wanted = own[field], expected[field]
         if field and not math.isfinite(wanted):  # the job's first check by outcome reports that

@@ -67,6 +67,8 @@ class ModelValues(NamedTuple):
 
     parameters: WeightSummary
     dropout: float
+    rerounded: CheckedOutcome | None = None
+    """The outcome with other rounding errors. Without it, that is computed when it is needed."""
 
     @classmethod
     def of(cls, recipe: Recipe) -> Self:
@@ -243,7 +245,8 @@ class RecipeSummary(Record, frozen=True):
         except RuntimeError as error:  # the worker then computes smaller micro-batches
             if not (has_outcome and is_out_of_memory(error)):
                 raise
-        if has_outcome and (text := first_outcome_difference(recipe, outcome, self.outcome)):
+        outcomes = outcome, self.outcome, model.rerounded
+        if has_outcome and (text := first_outcome_difference(recipe, *outcomes)):
             raise _difference_error(text, _ValueDifferenceError)
 
     def _check_batch(self, recipe: Recipe) -> None:

@@ -42,21 +42,27 @@ _COMPUTING_PACKAGES: Final = frozenset({
     "dataclasses", "enum", "functools", "genericpath", "glob", "heapq", "io", "itertools", "json",
     "logging", "math", "mmap", "operator", "os", "pathlib", "pickle", "posix", "posixpath",
     "random", "re", "statistics", "string", "time", "types", "typing", "warnings",
-    "PIL", "accelerate", "albumentations", "cv2", "datasets", "diffusers", "einops", "kornia",
+    "PIL", "accelerate", "albumentations", "datasets", "diffusers", "einops", "kornia",
     "librosa", "lightning", "lightning_fabric", "numpy", "omegaconf", "pandas", "peft", "pyarrow",
     "pytorch_lightning", "scipy", "sentence_transformers", "sklearn", "timm", "tokenizers", "torch",
-    "torchaudio", "torchmetrics", "torchvision", "transformers", "trl", *GREEDW_MODULES,
+    "torchmetrics", "torchvision", "transformers", "trl", *GREEDW_MODULES,
 })  # fmt: skip
-"""Their output takes the first two ways, apart from that of ``_TRACKER_MODULES``."""
+"""Their output takes the first two ways, apart from that of ``_TRACKER_MODULES``.
+
+``cv2``, ``torchaudio`` and ``torchvision.io`` do not qualify, because they write in native code.
+"""
 
 _TRACKER_MODULES: Final = (
     "accelerate.tracking", "lightning.fabric.loggers", "lightning.pytorch.loggers",
     "lightning_fabric.loggers", "logging.handlers", "pytorch_lightning.loggers",
-    "torch.utils.tensorboard", "transformers.integrations.integration_utils",
+    "torch.utils.tensorboard", "torchvision.io", "transformers.integrations.integration_utils",
 )  # fmt: skip
 
 _LIGHTNING_TRACKERS: Final = frozenset({"logger", "loggers"})
 """The properties of Lightning's module and trainer, whose values the search does not reach."""
+
+_WRITING_USES: Final = FileUse.OPEN_WRITABLE, FileUse.WRITE, FileUse.UNLINK
+_OPENING_PACKAGES: Final = frozenset({"pathlib", *GREEDW_MODULES})
 
 
 class StepWriteError(BaseException):
@@ -130,9 +136,13 @@ def private_output(is_of_worker: Callable[[], bool]) -> Generator[None]:
 
 
 def _refuse_write(given: str, use: FileUse) -> None:
-    if use not in {FileUse.WRITE, FileUse.UNLINK} or is_ignored(path := os.path.abspath(given)):
+    if use not in _WRITING_USES or is_ignored(path := os.path.abspath(given)):
         return
     modules = list(map(module_name, call_stack()))
+    # Many readers of libraries open their files for writing too.
+    callers = (one for one in modules if one.partition(".")[0] not in _OPENING_PACKAGES)
+    if use is FileUse.OPEN_WRITABLE and not is_own_module(next(callers, None)):
+        return
     if any(map(is_own_module, modules)) and "importlib._bootstrap" not in modules:
         caches = cache_directories([os.getcwd()]).managed
         if not any(is_within(os.path.realpath(path), one) for one in caches):

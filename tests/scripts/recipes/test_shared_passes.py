@@ -1,6 +1,7 @@
 """A check takes the result of another check's pass only if it would compute the same."""
 
 import pytest
+from msgspec.structs import replace
 
 from greedw_p2p.compute.program_errors import AdmissionError
 from greedw_p2p.compute.programs.host import ProgramHost
@@ -12,7 +13,7 @@ from torch import nn  # noqa: E402
 from torch.nn import functional  # noqa: E402
 
 from greedw_p2p.scripts.loaders.sample_orders import SamplerOrders  # noqa: E402
-from greedw_p2p.scripts.member.admission import admit, prepare_admission  # noqa: E402
+from greedw_p2p.scripts.member.admission import admit, prepare_admission, with_rounding_noise  # noqa: E402
 from greedw_p2p.scripts.recipes.checked_outcome import compute_outcome  # noqa: E402
 from greedw_p2p.scripts.recipes.recipe import Recipe  # noqa: E402
 from greedw_p2p.scripts.recipes.recipe_summary import RecipeSummary  # noqa: E402
@@ -101,3 +102,14 @@ def test_prepared_admission_needs_no_pass_and_still_refuses_another_loss():
     assert not passes
     with pytest.raises(AdmissionError, match="the loss of a batch is"):
         admit(other, summary, host, pytest.fail, prepared[1])
+
+
+def test_change_by_the_first_steps_hooks_does_not_excuse_another_loss():
+    script, host, layer = recipe_of(nn.Tanh()), ProgramHost(), Layer(torch.tanh)
+    on_other_device = replace(RecipeSummary.unexamined(script), device="another model")
+    other = recipe_of(layer, 2.0)
+    prepared = with_rounding_noise(other, prepare_admission(other, on_other_device, host))
+    layer.function = lambda x: 100 * x
+
+    with pytest.raises(AdmissionError, match="the loss of the same samples is"):
+        admit(other, on_other_device.examined(script), host, pytest.fail, prepared)

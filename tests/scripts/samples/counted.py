@@ -25,10 +25,16 @@ DEVICE = "strict:0" if hasattr(torch, "strict") else "cpu"
 MIB = 2**20
 
 
+def connect():
+    """Return a descriptor, because a step that reaches a socket gets no worker thread."""
+    channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    channel.connect(f"\0{EVENTS}")
+    return channel.detach()
+
+
 def report(event):
     if EVENTS:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
-            channel.sendto(f"{PROCESS} {event}".encode(), f"\0{EVENTS}")
+        os.write(CHANNEL, f"{PROCESS} {event}".encode())
 
 
 def count_calls(module, kind, method, event, counts=lambda _: True):
@@ -112,6 +118,7 @@ def train_in_loop():
 
 fix_speeds()
 fix_hand_over(step_s=0.5)
+CHANNEL = connect() if EVENTS else None
 PARTS = Path.cwd().parts
 PROCESS = PARTS[PARTS.index("programs") - 1] if "GREEDW_MEMBER" in os.environ else "script"
 count_calls("scripts.inputs.input_search", "InputSearch", "__init__", "search")

@@ -1,5 +1,6 @@
 """Only a step whose own code cannot reach a tracker may run in a thread of its script."""
 
+import signal
 import sys
 from types import ModuleType
 
@@ -9,7 +10,12 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from greedw_p2p.scripts.inputs.input_records import MODEL_ROOT
 from greedw_p2p.scripts.inputs.input_search import InputSearch
-from greedw_p2p.scripts.script_process.step_output import possible_tracker
+from greedw_p2p.scripts.machine.discarded_output import without_own_output
+from greedw_p2p.scripts.script_process.step_output import (
+    StepWriteError,
+    possible_tracker,
+    private_output,
+)
 
 LIBRARY = """
 class Run:
@@ -59,6 +65,8 @@ def tracker_of(monkeypatch, tmp_path):
         ("run.emit(x)", "class Own(unknown_library.Run): pass\nrun = Own()", "unknown_library"),
         ("report(x)", "def report(x): unknown_library.Run().emit(x)", "unknown_library"),
         ("import absent_library", "", "absent_library"),
+        ("import cv2", "", "cv2"),
+        ("from torchvision.io import write_png", "", "torchvision.io"),
         ("values.put(x)", "values = queue.Queue()", "queue"),
         ("file.writelines(x)", "", "an open file"),
         ("emit(x)", "emit = file.write", "an open file"),
@@ -81,3 +89,44 @@ def test_tracker_is_found_on_a_branch_that_no_step_has_taken(
 )
 def test_step_that_only_computes_or_prints_has_no_tracker(tracker_of, statement, set_up):
     assert tracker_of(statement, set_up) == ""
+
+
+OWN_FUNCTIONS = """
+import numpy, pathlib, signal
+def update(path): open(path, "r+").close()
+def update_path(path): pathlib.Path(path).open("r+").close()
+def read_map(path): return int(numpy.memmap(path)[0])
+def handle(number, frame): print("handled")
+def step(): print("loss"), signal.raise_signal(signal.SIGUSR1)
+"""
+
+
+@pytest.fixture
+def own(monkeypatch, tmp_path):
+    monkeypatch.setitem(sys.modules, "own_functions", module := ModuleType("own_functions"))
+    module.__file__ = str(tmp_path / "own_functions.py")
+    exec(OWN_FUNCTIONS, vars(module))  # noqa: S102
+    return module
+
+
+def test_step_may_open_a_file_for_updates_only_through_a_librarys_reader(own, tmp_path):
+    (path := tmp_path / "data.bin").write_bytes(b"\7")
+    with private_output(lambda: True):
+        assert own.read_map(path) == 7
+        for update in own.update, own.update_path:
+            with pytest.raises(StepWriteError):
+                update(path)
+
+
+def test_check_keeps_the_output_of_a_signal_handler_and_its_stream(own, capsys):
+    previous = signal.signal(signal.SIGUSR1, own.handle)
+    try:
+        with without_own_output():
+            own.step()
+            stream = sys.stdout
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+
+    assert capsys.readouterr().out == "handled\n"
+    with without_own_output():
+        assert sys.stdout is stream

@@ -47,9 +47,10 @@ class ThreadJobLoader(JobLoader):
         program = self._programs.load(request.data_dir)
         # The guards have compared these weights, and the script may have changed unused ones.
         program.known_frozen = options.analysis.frozen
-        # The admission has compared the samples, and the job's order continues the script's. Its
-        # seeded order differs if the loader's workers have advanced a generator by prefetching.
-        program.checksum = DIGEST_LAYOUT.unpack(bytes.fromhex(self._data_digest))[1]
+        # Prefetching may have advanced the generator of the checksum's seeded order.
+        # A job with a recorded epoch does not use that order, and the admission covers the samples.
+        if self._objects.recipe.orders.has_recorded_epoch:
+            program.checksum = DIGEST_LAYOUT.unpack(bytes.fromhex(self._data_digest))[1]
         info = super().open_data(request)
         assert self._backend is not None, "the model has been built"
         if not self._objects.are_copied(self._backend.replicated_tensors):

@@ -22,6 +22,7 @@ from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.process.micro_batches import batch_memory
 from greedw_daemon.worker.snapshot_files import release_inherited_snapshots
+from greedw_p2p.compute.programs.marked_lines import write_message
 from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.programs.reading import MicroBatch, Read
 
@@ -164,7 +165,7 @@ def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
     except ConnectionError:
         pass
     except BaseException:  # noqa: BLE001 - the fork must not return to the worker's code
-        traceback.print_exc()
+        write_message(traceback.format_exc().rstrip())
     finally:
         os._exit(0)
 

@@ -18,6 +18,7 @@ from itertools import islice
 from typing import Final
 
 from greedw_daemon.worker.process.micro_batches.loader import Loader, LoaderError
+from greedw_p2p.compute.programs.marked_lines import write_message
 from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.programs.reading import MicroBatch, Read
 
@@ -146,5 +147,5 @@ class LoaderPool:
 
 def _print(message: str) -> None:
     """Print a message to the program's output."""
-    sys.stderr.write(f"{message}\n")
+    write_message(message)  # a worker thread's own standard error is discarded
     sys.stderr.flush()
