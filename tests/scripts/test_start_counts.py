@@ -152,8 +152,22 @@ def test_hand_over_on_a_gpu_takes_one_turn_and_uses_a_smaller_member(gpus, event
 def test_no_worker_process_starts_beside_a_script_that_fills_its_gpu(gpus, events, start_greedw):
     words = *events.option, with_device("counted.py"), "out", "loop", "full"
 
-    with gpus.shell_of("gpu"), pytest.raises(AssertionError, match="too little memory on gpu"):
+    refusal = "too little memory on gpu .* smaller batch with more gradient accumulation"
+    with gpus.shell_of("gpu"), pytest.raises(AssertionError, match=refusal):
         run_with_hand_over(start_greedw, gpus.cluster, *words, limit_s=WAIT_S)
 
     assert not [event for event in events if event.startswith("gpu ")]
     events.assert_result_of_python("loop")
+
+
+@pytest.mark.device
+@pytest.mark.usefixtures("gpu_turns")
+def test_member_computes_after_the_remedy_for_a_full_gpu(gpus, events, start_greedw):
+    words = *events.option, with_device("counted.py"), "out", "loop", "full", "accumulation"
+
+    with gpus.shell_of("gpu"):
+        own, output = run_with_hand_over(start_greedw, gpus.cluster, *words, limit_s=WAIT_S)
+
+    assert "warning" not in output
+    assert events.first_share(own, "gpu-small")
+    events.assert_result_of_python("loop", "accumulation")

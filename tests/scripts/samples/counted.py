@@ -23,13 +23,14 @@ EVENTS = os.environ.get("EVENTS")
 OWN_STEPS = int(os.environ.get("OWN_STEPS", "0"))
 DEVICE = "strict:0" if hasattr(torch, "strict") else "cpu"
 MIB = 2**20
+CHANNEL = 900  # a further job gives the members the script's value of this variable
 
 
 def connect():
-    """Return a descriptor, because a step that reaches a socket gets no worker thread."""
-    channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    channel.connect(f"\0{EVENTS}")
-    return channel.detach()
+    """Keep only a descriptor, because a step that reaches a socket gets no worker thread."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
+        channel.connect(f"\0{EVENTS}")
+        os.dup2(channel.fileno(), CHANNEL)
 
 
 def report(event):
@@ -108,9 +109,10 @@ def train_with_trainer():
 
 
 def train_in_loop():
-    loader = torch.utils.data.DataLoader(samples, 32)
+    accumulate = 4 if "accumulation" in OPTIONS else 1
+    loader = torch.utils.data.DataLoader(samples, 32 // accumulate)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
-    length = {"steps": 4000, "keep_every": 4}
+    length = {"steps": 4000, "keep_every": 4, "accumulate": accumulate}
     for step in greedw.train(model, loader, optimizer, lambda m, b: m(**b)["loss"], **length):
         if is_done(step.number):
             break
@@ -118,7 +120,8 @@ def train_in_loop():
 
 fix_speeds()
 fix_hand_over(step_s=0.5)
-CHANNEL = connect() if EVENTS else None
+if EVENTS:
+    connect()
 PARTS = Path.cwd().parts
 PROCESS = PARTS[PARTS.index("programs") - 1] if "GREEDW_MEMBER" in os.environ else "script"
 count_calls("scripts.inputs.input_search", "InputSearch", "__init__", "search")
