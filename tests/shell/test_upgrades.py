@@ -315,6 +315,10 @@ def test_upgrade_keeps_a_script_before_and_after_its_hand_over(pair, tmp_path, c
     pauses.mkdir()
     (pauses / "slow").touch()
     (pauses / a.name).touch()  # a hand-over needs the worker on the script's machine
+    if case == "before":  # only a worker process can be paused, and another thread requires one
+        thread = "import threading as t; t.Thread(target=lambda: t.Event().wait(), daemon=True)"
+        source = sample / "project" / "hand_over.py"
+        source.write_text(f"{thread}.start()\n{source.read_text()}")
     errors = tmp_path / "errors.txt"
     script = ("--env", "PAUSES", "hand_over.py", case, str(HAND_OVER_EPOCHS))
 

@@ -66,7 +66,8 @@ def test_page_shows_a_slowed_link_and_its_recovery(browser: Any) -> None:
             conditions.set("pi", SLOW)
             wait_for_text(page, "#network .plan", r"Bottleneck: .*pi.* at (1\d|\d\.\d) Mbit/s")
             wait_for_text(page, "#network .rate.limit", r"^(1\d|\d|\d\.\d)$")
-            assert all("pi" in link for link in links_on(page, "line.limit"))
+            limiting = links_on(page, "line.limit")
+            assert all("pi" in link for link in limiting), (limiting, page.inner_text("#network"))
             widest = page.evaluate(
                 "[...document.querySelectorAll('#network .links line')].map("
                 "line => [+line.getAttribute('stroke-width'), line.textContent])"
