@@ -14,7 +14,15 @@ import pytest
 from greedw_daemon.emulation.conditions import NodeConditions
 from greedw_daemon.harness.lab import set_conditions
 from greedw_daemon.runs.directory import RunDirectory
-from tests.scripts.conftest import ENVIRONMENT, WAIT_S, assert_both_compute
+from greedw_daemon.runs.script_files import ScriptFiles
+from tests.scripts.conftest import (
+    ENVIRONMENT,
+    WAIT_S,
+    Reference,
+    assert_both_compute,
+    assert_same_output,
+    newest_job,
+)
 from tests.scripts.remedy_cases import CASES, HOST_CASES, PRELUDE, RANK_CASES
 from tests.support.landlock import HIDE_LANDLOCK, needs_landlock
 
@@ -319,3 +327,42 @@ def test_second_machine_computes_when_a_restarted_run_is_stopped_and_resumed(
 
     assert (done.code, "The job continues the training" in done.err) == (0, True), done.err
     assert re.search(r"Samples.* b [1-9]\d* %", done.err), done.err
+
+
+LOST_STATES = """
+import time
+from pathlib import Path
+from greedw_cli.scripts import followed_job
+followed_job._LOST_AFTER_S = 1
+for step in greedw.train(model, DataLoader(data, 8), sgd, loss, epochs=8):
+    if step.number == 14 and not Path("../removed").exists():
+        print("waiting", flush=True)
+        while not Path("../removed").exists():
+            time.sleep(0.05)
+    if step.number % 6 == 0:
+        print(step.number, f"{model[0].weight.sum():.6f}")
+"""
+
+
+def test_second_machine_computes_the_steps_whose_states_no_machine_has(greedw, start_greedw, pair):
+    Path("script.py").write_text(PRELUDE + LOST_STATES)
+    state = "--state-dir", pair.first.state_dir
+    viewer = start_greedw("run", *state, "--together", "script.py")
+    before = list(iter(viewer.stdout.readline, "waiting\n"))
+    pair.wait_for(lambda: newest_job(pair.first)["state"] == "finished", WAIT_S, "its end")
+    run = newest_job(pair.first)["run"]
+    for daemon in pair.daemons.values():
+        files = ScriptFiles(daemon.state_dir, run)
+        pair.wait_for(files.state_path(48).exists, WAIT_S, "the last state")
+        for step in range(18, 49, 6):
+            files.state_path(step).unlink()
+    Path("../removed").touch()
+    errors = " ".join(viewer.communicate(timeout=WAIT_S)[1].split())
+    assert "no machine has the state of step 18" in errors, errors
+    assert f"To compute the steps after 12 again: greedw resume {run}" in errors, errors
+
+    done = greedw("resume", run, *state, limit_s=WAIT_S)
+
+    assert done.code == 0, done
+    assert re.search(r"Samples.* b [1-9]\d* %", done.err), done.err
+    assert_same_output("".join(before) + done.out, Reference.start("script.py", "alone").output())

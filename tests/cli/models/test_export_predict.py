@@ -87,6 +87,9 @@ def test_built_in_model_is_not_exported_as_a_directory(
     assert done.code == 1
     assert "is a built-in job" in done.err
     assert not (tmp_path / "model").exists()
+    assert "export a .safetensors or .npz file instead" in done.err
+    for name in "model.safetensors", "model.npz":
+        assert greedw("export", "-o", tmp_path / name, "--state-dir", digits).code == 0
 
 
 def test_eight_documented_lines_of_numpy_classify_digits_as_predict_does(
@@ -224,3 +227,66 @@ def test_images_are_classified_and_their_preprocessing_is_reported(
     answer = greedw("predict", directory, "--state-dir", digits)
     assert answer.code == 6
     assert "10.jpg" in answer.err
+
+
+def write_idx(path: Path, array: np.ndarray) -> Path:
+    sizes = b"".join(size.to_bytes(4, "big") for size in array.shape)
+    path.write_bytes(b"\0\0\x08" + bytes([array.ndim]) + sizes + array.astype(np.uint8).tobytes())
+    return path
+
+
+def refusal(greedw: Run, *arguments: object) -> str:
+    refused = greedw("predict", *arguments)
+    assert refused.code == 6, refused
+    return " ".join(refused.err.split())
+
+
+def test_pictures_are_classified_after_each_remedy(
+    digits: Path, greedw: Run, tmp_path: Path
+) -> None:
+    (scans := tmp_path / "scans").mkdir()
+    inputs = scans, "--state-dir", digits
+    assert "put PNG or JPEG files there" in refusal(greedw, *inputs)
+    picture = seven(scans)
+    assert predicted_labels(greedw, *inputs) == ["7"]
+
+    labels = write_idx(tmp_path / "labels.idx", np.array([7]))
+    assert "into subdirectories 0 to 9" in refusal(greedw, *inputs, "--labels", labels)
+    (scans / "7").mkdir()
+    picture.rename(scans / "7" / picture.name)
+    assert greedw("predict", *inputs).out.startswith("1 of 1 sample correct")
+
+
+@pytest.mark.parametrize(
+    ("shape", "label", "remedy"),
+    [
+        ((0, 28, 28), 7, "fetch the file again"),
+        ((1, 14, 14), 7, "digits are 28 x 28 pixels"),
+        ((1, 28, 28), 10, "a label from 0 to 9"),
+    ],
+)
+def test_idx_file_is_classified_after_the_remedy(
+    digits: Path, greedw: Run, tmp_path: Path, shape: tuple[int, ...], label: int, remedy: str
+) -> None:
+    images = write_idx(tmp_path / "images.idx", np.zeros(shape))
+    labels = write_idx(tmp_path / "labels.idx", np.array([label]))
+    inputs = images, "--labels", labels, "--state-dir", digits
+    assert remedy in refusal(greedw, *inputs)
+
+    samples = load_digits("").held_out
+    write_idx(images, samples.images[samples.labels == 7][:1].reshape(1, 28, 28))
+    write_idx(labels, np.array([7]))
+    assert greedw("predict", *inputs).out.startswith("1 of 1 sample correct")
+
+
+def test_texts_are_classified_after_each_remedy(texts: Path, greedw: Run, tmp_path: Path) -> None:
+    state = "--state-dir", texts
+    assert '--text "the text"' in refusal(greedw, "pay the bank", *state)
+    assert "type at least one" in refusal(greedw, "--text", " ", *state)
+    assert predicted_labels(greedw, "--text", "pay the bank", *state) == ["bill"]
+
+    (mail := tmp_path / "mail.txt").write_text("pay the bank\n")
+    (labels := tmp_path / "labels.txt").write_text("bill\n")
+    assert "each label before its text" in refusal(greedw, mail, "--labels", labels, *state)
+    mail.write_text("bill\tpay the bank\n")
+    assert greedw("predict", mail, *state).out.startswith("1 of 1 sample correct")

@@ -79,6 +79,27 @@ def predict(model, batch): return [os.environ["CUDA_VISIBLE_DEVICES"]] * len(bat
         predict_with_program(state_dir, loaded, ())
 
 
+@pytest.mark.slow
+def test_prediction_that_needs_a_gpu_gets_it_after_the_remedy(
+    train: Train, state_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source = """
+import os
+def predict(model, batch):
+    assert os.environ["CUDA_VISIBLE_DEVICES"], "no GPU"
+    return [1] * len(batch[0])
+"""
+    train(CNN + source)
+    loaded = load_checkpoint(state_dir, None)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    monkeypatch.setattr(trained_program, "running_jobs", lambda _: {"train-2": PROGRAM})
+    with pytest.raises(DataSetError, match="no GPU") as refused:
+        predict_with_program(state_dir, loaded, ())
+    assert "add --device auto" in refused.value.hint
+
+    assert set(predict_with_program(state_dir, loaded, (), device="auto").entries) == {1}
+
+
 def test_invalid_device_option_is_rejected(
     train: Train, state_dir: Path, tmp_path: Path, run_greedw: RunCommand
 ) -> None:

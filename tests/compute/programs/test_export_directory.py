@@ -245,6 +245,8 @@ def test_refused_export_changes_no_file(
         assert message in " ".join(done.stderr.replace("│", "").split())
     assert sorted(outputs.rglob("*")) == [outputs / "empty", outputs / "notes"]
     assert (outputs / "notes").read_text() == "mine"
+    assert "export a .safetensors or .npz file instead" in done.stderr
+    assert run_greedw("export", "--state-dir", state_dir, "-o", outputs / "a.npz").returncode == 0
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
@@ -270,7 +272,8 @@ def test_files_appear_only_if_the_output_is_still_empty(tmp_path: Path, exists: 
     write(tmp_path / "a", is_disturbed=False)
     with pytest.raises(CheckpointError, match="not empty"):
         write(tmp_path / "b", is_disturbed=True)
+    write(tmp_path / "c", is_disturbed=False)  # the remedy is a new directory
     files = (path for path in tmp_path.rglob("*") if path.is_file())
     found = {str(path.relative_to(tmp_path)): path.read_text() for path in files}
-    assert found == {"a/adapter/weights": "new", "b/adapter": "mine"}
+    assert found == {"a/adapter/weights": "new", "b/adapter": "mine", "c/adapter/weights": "new"}
     assert not list(tmp_path.rglob(".*"))

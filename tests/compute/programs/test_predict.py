@@ -136,6 +136,46 @@ def test_faulty_read_function_is_reported_with_the_file_or_return_type(
         predictions_of(rounds, str(path.with_name("a.txt")))
 
 
+NO_HELD_OUT = "all_data = data\ndef data(): return all_data()[0], []\n"
+REMEDIES = {
+    "no predict": ("del predict", "define predict(model, batch): an array"),
+    "no read": ("del read", "define read(path)"),
+    "one number": ("def predict(model, batch): return 7", "one entry for each sample"),
+    "a set": ("def predict(model, batch): return [{1} for _ in batch]", "return numbers, text"),
+    "one sample": ("def read(path): return 7", "even for a single one: [sample]"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", REMEDIES)
+def test_corrected_program_predicts_after_the_remedy(
+    train: Train, predict: RunCommand, tmp_path: Path, name: str
+) -> None:
+    fault, remedy = REMEDIES[name]
+    rounds = train(TINY + PREDICT_FUNCTIONS + fault)
+    np.savetxt(samples := tmp_path / "samples.txt", np.zeros((3, 6)))
+    assert remedy in " ".join(predict(samples).stderr.split())
+
+    (corrected := tmp_path / "corrected.py").write_text(TINY + PREDICT_FUNCTIONS)
+    answer = json_output(predict(samples, "--program", corrected, "--json"))
+
+    expected = 1 / (1 + np.exp(-rounds.arrays()["bias"].item()))
+    assert answer["predictions"] == pytest.approx([expected] * 3)
+
+
+@pytest.mark.slow
+def test_uneven_predictions_of_new_samples_are_written_after_each_remedy(
+    train: Train, predict: RunCommand, tmp_path: Path
+) -> None:
+    uneven = "def predict(model, batch): return [[1] * n for n in range(len(batch))]"
+    train(TINY + PREDICT_FUNCTIONS + NO_HELD_OUT + uneven)
+    assert "give files with new samples" in predict().stderr
+    np.savetxt(samples := tmp_path / "samples.txt", np.zeros((3, 6)))
+    assert "or use --json" in " ".join(predict(samples, "-o", tmp_path / "out.npy").stderr.split())
+
+    assert json_output(predict(samples, "--json"))["predictions"] == [[], [1], [1, 1]]
+
+
 def test_pytorch_model_without_predict_function_matches_the_exported_model(
     make_program: MakeProgram,
 ) -> None:
@@ -189,6 +229,20 @@ def test_a_job_of_version_0_2_is_exported_without_its_data(
     found, expected = TrainedProgram(rounds.spec, rounds.state, 1).state_dict(), rounds.arrays()
     assert list(found) == list(expected)
     assert all(found[name].tolist() == expected[name].tolist() for name in expected)
+
+
+def test_model_is_exported_once_its_arrays_are_restored(make_program: MakeProgram) -> None:
+    rounds = Rounds(spec_of(make_program(TINY)))
+    unload_program()
+    make_program(TINY.replace("bias", "offset"))
+    with pytest.raises(DataSetError, match="has different arrays") as refused:
+        TrainedProgram(rounds.spec, rounds.state, 0).state_dict()
+    assert "restore" in refused.value.hint
+    unload_program()
+
+    make_program(TINY)
+
+    assert list(TrainedProgram(rounds.spec, rounds.state, 0).state_dict()) == list(rounds.arrays())
 
 
 def test_predict_without_the_data_does_not_reinitialize_the_model(
@@ -252,3 +306,7 @@ def test_predict_refuses_another_vocabulary(
     with pytest.raises(DataSetError, match=r"vocabulary or class list .* would not be the job's"):
         next(program_prediction.predict(job, ["/anything"]))
     assert list(job.state_dict()) == list(rounds.arrays())
+
+    table.write_text("cat dog")
+    job = TrainedProgram(rounds.spec, rounds.state, rounds.number)
+    assert [list(part) for part in program_prediction.predict(job, ["/anything"])] == [[1]]
