@@ -296,6 +296,7 @@ def _own_logs() -> Generator[None]:
     """Reset logging after each test, because tests of log output read it from stdout."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
+    structlog.configure()
     yield
     structlog.reset_defaults()
     root.handlers[:] = handlers

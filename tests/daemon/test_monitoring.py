@@ -7,6 +7,7 @@ from math import isnan
 
 import msgspec
 import pytest
+import structlog
 
 from greedw_daemon.configuration.options import parse_settings
 from greedw_daemon.events.feed import EventFeed
@@ -126,3 +127,15 @@ def test_metrics_endpoint_is_disabled_by_default_and_uses_the_configured_address
     assert settings.metrics_listen == ("127.0.0.1", 9746)
     open_to_all = ["--metrics-listen", "192.0.2.14:9746"]
     assert parse_settings(open_to_all, ISOLATED_ENV).metrics_listen == ("192.0.2.14", 9746)
+
+
+def test_process_without_a_log_keeps_its_output_free_of_log_lines(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    structlog.reset_defaults()
+
+    log_setup.get_logger().info("worker started")
+    log_setup.get_logger().warning("worker lost")
+
+    out, err = capsys.readouterr()
+    assert (out, "worker started" in err, "worker lost" in err) == ("", False, True)

@@ -127,7 +127,12 @@ class _LazyLogger:
     """Uses structlog only for a line, since commands import many modules that have a logger."""
 
     def __getattr__(self, name: str) -> object:
-        return getattr(structlog.get_logger(), name)
+        if structlog.is_configured():
+            return getattr(structlog.get_logger(), name)
+        # By default, structlog would print every line into the output of a command or a script.
+        warnings_only = structlog.make_filtering_bound_logger(logging.WARNING)
+        logger = structlog.wrap_logger(structlog.PrintLogger(sys.stderr), None, warnings_only)
+        return getattr(logger, name)
 
 
 class _BestEffortStream:
