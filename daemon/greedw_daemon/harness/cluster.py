@@ -94,7 +94,7 @@ class LocalCluster(LocalDaemons):
     def request_join(self, name: str, *, by: str) -> None:
         """Like ``join``, but return before the admission, which a running job can postpone."""
         daemon, description = self._daemon(name), f"{name} to join"
-        if not daemon.is_running():
+        if not daemon.expected_to_run:  # a start would hide an unexpected exit
             self.start(name)
         token = self.send(self._daemon(by), calls.CreateInvite(ttl_s=600), description).token
         self.send(daemon, calls.JoinCluster(token), description, MEMBERS_TIMEOUT_S)

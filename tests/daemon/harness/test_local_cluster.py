@@ -1,6 +1,7 @@
 """The public methods of ``LocalCluster``, on real daemons."""
 
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -135,3 +136,15 @@ def test_existing_directory_is_refused(tmp_path):
 def test_wrong_argument_is_named(action, message):
     with LocalCluster(["a", "b"]) as cluster, pytest.raises(GreedwError, match=message):
         action(cluster)
+
+
+@pytest.mark.slow
+def test_join_reports_a_daemon_that_has_died_instead_of_starting_it_again():
+    with LocalCluster(["a", "b"]) as cluster:
+        cluster.start()
+        cluster.form("home", names=["a"])
+        os.kill(cluster.daemons["b"].pid, signal.SIGKILL)
+        os.waitid(os.P_PID, cluster.daemons["b"].pid, os.WEXITED | os.WNOWAIT)
+
+        with pytest.raises(GreedwError, match="b was killed by SIGKILL"):
+            cluster.join("b")
