@@ -168,6 +168,9 @@ def test_bad_label_on_a_device_pauses_the_job(
     assert trained.code == 1, trained
     assert "is paused after round" in trained.err
     assert "loss() in bad_label.py failed" in trained.err
-    here = "--state-dir", cluster.first.state_dir
-    exported = greedw("export", "-o", tmp_path / "weights.safetensors", *here, limit_s=60)
+    export = "export", "-o", tmp_path / "model.safetensors", "--state-dir", cluster.first.state_dir
+    exported = greedw(*export, limit_s=60)
+    if "--together" in options:  # the only replica has committed rounds after its checkpoint
+        assert "its newest weights were lost with the device" in exported.err, exported
+        exported = greedw(*export, cluster.first.newest_job()["id"], limit_s=60)
     assert exported.code == 0, exported

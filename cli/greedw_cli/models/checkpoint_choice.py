@@ -35,7 +35,7 @@ from greedw_p2p.compute.snapshot import Snapshot
 from greedw_p2p.data.input_files import open_regular
 from greedw_p2p.description.kinds import is_benchmark, training_kinds
 from greedw_p2p.description.progress import JobPhase, JobState
-from greedw_p2p.errors import CheckpointError, DaemonError
+from greedw_p2p.errors import Cause, CheckpointError, DaemonError
 
 _CALL_TIMEOUT_S: Final = 2.0
 _ELSEWHERE: Final = "run this command on a machine that took part until the end"
@@ -260,6 +260,8 @@ def _lag(saved: JobState, job: JobStatus) -> str:
 def _remedy(job: JobStatus) -> str:
     if not job.state.has_ended:
         return f"to wait for it: greedw jobs {job.id}"
+    if job.state is JobStage.PAUSED and Cause.named(job.cause) is Cause.DEVICE_LOST:
+        return "its newest weights were lost with the device"
     return _ELSEWHERE if job.round > job.first_round else "it has computed no round"
 
 
