@@ -1,6 +1,7 @@
 """An open dashboard follows changes of links, machines, jobs and its own server."""
 
 from collections.abc import Callable, Iterator
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -42,6 +43,22 @@ NAMES: Final = "attic", "desk", "pi", "shed"
 FAST: Final = NodeConditions(100, 100, slowdown=10)
 SLOW: Final = NodeConditions(10, 10, slowdown=10)
 
+# A healthy link can measure as slow for some seconds if its sender also serves the slow machine.
+# The caption and the diagram are therefore read at once, when the plan names that machine alone.
+SLOW_NETWORK: Final = r"""() => {
+    const all = selector => [...document.querySelectorAll(`#network ${selector}`)];
+    const caption = all(".plan").map(one => one.textContent).join().replace(/\s+/g, " ");
+    return /Bottleneck: the [a-z ]+ of pi, .* at (1\d|\d\.\d) Mbit/.test(caption) && {
+        caption,
+        rates: all(".rate.limit").map(one => one.textContent),
+        links: all(".links line").map(one => ({
+            ends: one.textContent.trim().split(" and "),
+            width: +one.getAttribute("stroke-width"),
+            limit: one.classList.contains("limit"),
+        })),
+    };
+}"""
+
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Any]:
@@ -49,8 +66,8 @@ def browser() -> Iterator[Any]:
         yield started
 
 
-def links_on(page: Any, selector: str = "line") -> set[frozenset[str]]:
-    titles = page.locator(f"#network .links {selector} title").all_text_contents()
+def links_on(page: Any) -> set[frozenset[str]]:
+    titles = page.locator("#network .links line title").all_text_contents()
     return {frozenset(title.split(" and ")) for title in titles}
 
 
@@ -64,15 +81,13 @@ def test_page_shows_a_slowed_link_and_its_recovery(browser: Any) -> None:
             page = visit(address, **DESKTOP)
             wait_for_text(page, "#network .plan", r"rounds use .* at (\d{3}|[6-9]\d) Mbit/s")
             conditions.set("pi", SLOW)
-            wait_for_text(page, "#network .plan", r"Bottleneck: .*pi.* at (1\d|\d\.\d) Mbit/s")
-            wait_for_text(page, "#network .rate.limit", r"^(1\d|\d|\d\.\d)$")
-            limiting = links_on(page, "line.limit")
-            assert all("pi" in link for link in limiting), (limiting, page.inner_text("#network"))
-            widest = page.evaluate(
-                "[...document.querySelectorAll('#network .links line')].map("
-                "line => [+line.getAttribute('stroke-width'), line.textContent])"
-            )
-            assert "pi" in max(widest)[1]
+            shown = page.wait_for_function(SLOW_NETWORK, timeout=LIMIT_MS).json_value()
+            limiting = [link for link in shown["links"] if link["limit"]]
+            assert limiting, shown
+            assert all("pi" in link["ends"] for link in limiting), shown
+            assert all(float(rate) < 20 for rate in shown["rates"]), shown
+            assert len(shown["rates"]) == len(limiting), shown
+            assert max(shown["links"], key=itemgetter("width")) in limiting, shown
             conditions.set("pi", FAST)
             wait_for_text(page, "#network .plan", r"rounds use .* at (\d{3}|[6-9]\d) Mbit/s")
 

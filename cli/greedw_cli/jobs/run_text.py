@@ -67,7 +67,9 @@ def _follows_newest_job(node: NodeDetails, run: RunStatus) -> bool:
     job, owner = newest_job(node), run_of_newest_job(node)
     if job is None or (owner is not None and run.started >= owner.started):
         return True
-    return job.ended is not None and _last_active_s(run) >= job.ended
+    if _last_active_s(run) == job.ended:  # the job may have waited for this run's device
+        return run.started == job.ended or run.state not in {RunState.FINISHED, RunState.STOPPED}
+    return job.ended is not None and _last_active_s(run) > job.ended
 
 
 def _last_active_s(run: RunStatus) -> int:

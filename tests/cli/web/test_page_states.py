@@ -60,6 +60,18 @@ def test_failed_run_replaces_a_job_that_ended_before_it(
     assert headline_of(without_superseded_jobs(seen)).word == word
 
 
+@pytest.mark.parametrize(
+    ("state", "started", "word"),
+    [("stopped", 90, "finished"), ("stopped", 100, "stopped"), ("failed", 90, "failed")],
+)
+def test_run_that_ends_in_the_same_second_as_a_job_replaces_it_only_if_it_is_new_or_failed(
+    make_job: MakeJob, state: str, started: int, word: str
+) -> None:
+    last = run(state, whole=WHOLE, started=started, ended=100)
+    seen = node(make_job(state="finished", ended=100), runs=(last,))
+    assert headline_of(without_superseded_jobs(seen)).word == word
+
+
 def test_job_is_kept_while_its_end_is_provisional_or_a_run_only_printed(make_job: MakeJob) -> None:
     provisional = node(make_job(state="finished"), runs=(run("failed", whole=WHOLE),))
     printed = run("finished", is_closed=True, started=101)
