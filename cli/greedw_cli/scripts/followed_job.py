@@ -232,7 +232,7 @@ class RemoteJob:
             DaemonError: the job has ended before the step, or has skipped it.
         """
         self._clock.pause()
-        self.worker.admit()
+        self.worker.admit(self._has_steps_left)
         self._has_weights = True
         loss = self._wait_for(StepResult.LOSS, step, lambda: self._read_loss(step))
         self._check_not_left()
@@ -322,13 +322,16 @@ class RemoteJob:
         is_known = self._files.loss_of(step + 1) is not None
         with contextlib.nullcontext() if is_known else self.worker.waiting():
             while self._files.loss_of(step + 1) is None:
-                self.worker.admit()
+                self.worker.admit(self._has_steps_left)
                 if time.monotonic() > next_status_s:
                     if not self._is_computing(step + 1):
                         break
                     next_status_s = time.monotonic() + _STATUS_INTERVAL_S
                 time.sleep(_POLL_S)
         return RowLayout.previous_norm(self._row_of(step + 1))
+
+    def _has_steps_left(self) -> bool:
+        return self._files.loss_of(self.settings.steps) is None
 
     def _is_computing(self, step: int) -> bool:
         """Return whether the job is about to finish a step. Any other wait is left to the loss."""
@@ -530,7 +533,7 @@ class RemoteJob:
         turn = self.worker.waiting() if found is None else contextlib.nullcontext()
         with contextlib.closing(self._wait_line), turn:
             while found is None and (found := read()) is None:
-                self.worker.admit()
+                self.worker.admit(self._has_steps_left)
                 self.notices.poll(self._status)
                 if time.monotonic() < next_status_s:
                     time.sleep(_POLL_S)

@@ -86,14 +86,19 @@ class LocalWorker:
         finally:
             self._recall()
 
-    def admit(self) -> None:
-        """Let the worker compute. A script must repeat this call for as long as it waits."""
+    def admit(self, has_steps_left: Callable[[], bool] = lambda: True) -> None:
+        """Let the worker compute. A script must repeat this call for as long as it waits.
+
+        After the job's last step, the script's weights leave the device only if a worker asks.
+        """
         if self._signals or (self.is_thread and DEVICE_TURN.is_wanted()):
             was_offered = self._handlers is not None
             self._recall()
             if was_offered:
                 self._offer()
-        if not self.is_thread:
+        if self.is_thread or not DEVICE_TURN.is_held:
+            return
+        if has_steps_left() or DEVICE_TURN.is_wanted():
             DEVICE_TURN.admit_worker()
 
     @contextmanager

@@ -4,6 +4,7 @@ import hashlib
 import math
 import zlib
 from collections.abc import Iterable
+from functools import cache
 from typing import Final
 
 import numpy as np
@@ -71,12 +72,18 @@ def checksum(tensor: Tensor) -> int:
     bits = _bits_of(tensor)
     reduced = len(bits) - len(bits) % _ROW_ELEMENTS
     if reduced:
-        factors = torch.from_numpy(_ROW_FACTORS).to(bits.device)
+        factors = _row_factors_on(bits.device)
         pieces = torch.split(bits[:reduced], _PIECE_ELEMENTS)
         sums = [(piece.view(-1, _ROW_ELEMENTS) * factors).sum(1) for piece in pieces]
         state.update(torch.cat(sums).cpu().numpy().tobytes())
     state.update(bits[reduced:].cpu().numpy().tobytes())
     return state.intdigest()
+
+
+@cache
+def _row_factors_on(device: torch.device) -> Tensor:
+    """A check of a model would otherwise upload the factors for each of its tensors."""
+    return torch.from_numpy(_ROW_FACTORS).to(device)
 
 
 def _reduction_of(tensor: Tensor) -> _Reduction:
