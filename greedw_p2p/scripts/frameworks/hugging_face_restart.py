@@ -74,7 +74,7 @@ class TrainerRestarts:
         for name, owner in self._log_owners().items():  # the default is named after the time
             owner.logging_dir = self._state["log_directories"].get(name, owner.logging_dir)
 
-    def start(self, recipe: Recipe) -> None:
+    def start(self, recipe: Recipe, replacements: ExitStack) -> None:
         """Jump to the checkpoint's state, if any. Call it after all ``on_train_begin`` hooks."""
         self._recipe = recipe
         trainer, state = self._trainer, self._state
@@ -87,6 +87,7 @@ class TrainerRestarts:
         self._attributes = ChangedAttributes([*callbacks, SimpleNamespace(model=recipe.model)])
         self._models = SecondModels(callbacks, recipe.model)
         self._variables = ScriptVariables(recipe.model, [trainer, *callbacks], covered=callbacks)
+        replacements.enter_context(self._variables.import_hook)
         if shared := self._shared.load():
             self._restore_script(shared)
         if state:

@@ -111,6 +111,7 @@ class FitRestarts:
         self._models = SecondModels(callbacks, module)
         extended = [*owners, trainer.datamodule]
         self._variables = ScriptVariables(module, extended, covered=owners)
+        replacements.enter_context(self._variables.import_hook)
         for callback in trainer.checkpoint_callbacks if self._replaceable else ():
             if hasattr(callback, "file_exists"):
                 exists = partial(self._file_exists, callback.file_exists)

@@ -297,7 +297,7 @@ class _TrainerAdapter:
         )
         self._recipe = self._loss.bind(recipe)
         self._session.watch_optimizer(optimizer)
-        self._restarts.start(self._recipe)
+        self._restarts.start(self._recipe, self.replacements)
         if not self._session.is_member:
             self.replacements.enter_context(self._loader_hooks.installed())
             recipe.orders.evaluations = partial(self._evaluations, settings.steps_per_epoch)

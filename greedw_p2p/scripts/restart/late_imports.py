@@ -21,8 +21,8 @@ from greedw_p2p.scripts.objects.side_effects import (
 from greedw_p2p.scripts.script_code.own_code import is_own_module
 
 
-def watch_imports(method: Callable[[Sequence[str], bytes], None]) -> None:
-    """Call a method after each import of the script's modules, as long as its object exists.
+def watch_imports(method: Callable[[Sequence[str], bytes], None]) -> patches.AttributePatch:
+    """Call a method after each import of the script's modules, while its object and the patch last.
 
     It gets the names of the imported module, and of those that this one has imported in turn.
     If the import has drawn random numbers, it also gets the generators' states from before it.
@@ -49,6 +49,7 @@ def watch_imports(method: Callable[[Sequence[str], bytes], None]) -> None:
 
     patch = patches.replace(SourceFileLoader, "exec_module", execute_and_report)
     reference = weakref.WeakMethod(method, lambda _: patch.restore())
+    return patch
 
 
 def import_again(name: str, states: bytes = b"") -> bool:

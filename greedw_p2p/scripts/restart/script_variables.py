@@ -118,7 +118,8 @@ class ScriptVariables:
         )
         self._models: Final = SecondModels([self._copy], model)
         self._add_modules(n for n in own_modules() if not self._search.has_seen(sys.modules[n]))
-        watch_imports(self._add_modules)
+        self.import_hook: Final = watch_imports(self._add_modules)
+        """Needed only as long as a state may be saved."""
 
     def state(self, module: Module) -> dict[str, Any]:
         """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
