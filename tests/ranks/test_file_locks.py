@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from greedw_cli.scripts.supervisor.file_server.changed_bytes import ChangedBytes
 from greedw_cli.scripts.supervisor.file_server.origin_locks import OriginLocks
 from greedw_cli.scripts.supervisor.file_server.outputs import Outputs
 from greedw_daemon.system.file_locks import FileLock, LockMode, held_mode, set_lock
+from greedw_p2p.limits import MIB
 from tests.support.ranks.shared_disk import HIDING, write
 from tests.support.ranks.shared_disk import run as run
 from tests.support.ranks.shared_disk import user as user
@@ -395,3 +397,48 @@ def test_origin_keeps_a_ranks_locks_if_another_one_is_busy(tmp_path):
     set_lock(descriptor, FileLock(EXCLUSIVE, True))
     assert locks.paths_of() == []
     os.close(descriptor)
+
+
+@pytest.mark.parametrize(
+    ("moment", "expected"),
+    [
+        ((Outputs, "_complete"), {"parts": "0..", "parts.rank1": ".1.1"}),
+        ((ChangedBytes, "apply"), {"parts": "01.1", "parts.old": "..."}),
+    ],
+    ids=["before the comparison", "after it"],
+)
+def test_part_that_rank_0_writes_during_a_delivery_is_kept(run, monkeypatch, moment, expected):
+    write("parts", "...")
+    proceed = getattr(*moment)
+
+    def write_first_and_proceed(*arguments):
+        with open("parts", "r+b") as file:
+            file.write(b"0")
+        return proceed(*arguments)
+
+    monkeypatch.setattr(*moment, write_first_and_proceed)
+    source = """
+        import fcntl
+        with open("parts", "r+b", buffering=0) as file:
+            barrier()
+            if rank:
+                fcntl.lockf(file, fcntl.LOCK_EX, 3, 1)
+                os.pwrite(file.fileno(), b"1.1", 1)
+                fcntl.lockf(file, fcntl.LOCK_UN, 3, 1)
+            barrier()
+    """
+
+    run(source, statuses=[1, 1] if "parts.rank1" in expected else None)
+
+    assert {name: Path(name).read_text() for name in expected} == expected
+
+
+@pytest.mark.parametrize("size", [0, 5, MIB, 2 * MIB + 3, 3 * MIB + 1])
+def test_changed_bytes_give_the_delivered_file_at_any_size(tmp_path, size):
+    delivered, target = tmp_path / "delivered", tmp_path / "target"
+    target.write_bytes(b"ab" * MIB + b"cde")
+    delivered.write_bytes((b"ab" * (MIB // 2) + b"a\0" * (MIB // 2) + bytes(2 * MIB))[:size])
+
+    ChangedBytes(delivered, str(target)).apply()
+
+    assert target.read_bytes() == delivered.read_bytes()

@@ -414,6 +414,9 @@ with open("parts", "r+b", buffering=0) as file:
     while not os.path.exists(f"opened-{1 - rank}"):
         time.sleep(0.05)
     os.pwrite(file.fileno(), b"x", rank)
+    open(f"written-{rank}", "w").close()
+    while not os.path.exists(f"written-{1 - rank}"):
+        time.sleep(0.05)
 """
 
 

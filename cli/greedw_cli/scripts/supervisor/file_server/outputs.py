@@ -67,6 +67,7 @@ class Circumstances(NamedTuple):
         is_locked: the rank has a lock on the file itself.
         is_in_turn: the rank holds or has just acquired any lock.
         is_busy: rank 0 has the file open, and would write over bytes that are added to it.
+        checked: the signature of the file to which the other attributes apply.
     """
 
     is_later: bool = False
@@ -74,6 +75,7 @@ class Circumstances(NamedTuple):
     is_locked: bool = False
     is_in_turn: bool = False
     is_busy: bool = False
+    checked: str = ""
 
 
 class Outputs:
@@ -211,7 +213,10 @@ class Outputs:
         if kept:
             _append(self._staged(rank), target)
         elif target == source and os.path.exists(target) and (now.is_same_file or now.is_locked):
-            _overwrite(self._staged(rank), target)
+            if not (now.is_busy and request.base):
+                _overwrite(self._staged(rank), target)
+            elif not _write_changes(self._staged(rank), target, now.checked):
+                return OriginReply(has_more=True)  # the next attempt meets the change of rank 0
         elif status or target != path:
             _move(self._staged(rank), Path(target), os.replace)
         elif not _move_to_free_name(self._staged(rank), Path(target)):
@@ -691,6 +696,17 @@ def _overwrite(source: Path, target: str) -> None:
     with open(target, "r+b") as file, source.open("rb") as content:
         shutil.copyfileobj(content, file)
         file.truncate()
+
+
+def _write_changes(source: Path, target: str, checked: str) -> bool:
+    """Keep the bytes that rank 0 writes meanwhile. Return False if it has already written some."""
+    from greedw_cli.scripts.supervisor.file_server.changed_bytes import ChangedBytes  # noqa: PLC0415 - it imports numpy
+
+    changes = ChangedBytes(source, target)
+    if signature(status_of(target)) != checked:
+        return False
+    changes.apply()
+    return True
 
 
 def _partial_name(target: Path) -> Path:

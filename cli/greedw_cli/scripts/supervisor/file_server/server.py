@@ -26,6 +26,7 @@ from greedw_cli.scripts.rank_files.paths import (
     locked_journal,
     newest,
     shared_memory_of,
+    signature,
     status_of,
     version_of,
 )
@@ -338,6 +339,7 @@ class OriginServer:
         return bool(self._locks.paths_of(rank)) or self._order.has_acquired(rank, collectives)
 
     def _circumstances(self, rank: int, path: str, request: records.DeliverFile) -> Circumstances:
+        checked = signature(status_of(newest(self._scratch, path)))
         if not (entry := self._entry(path)) or entry.kind:
             return Circumstances()
         source = os.path.realpath(newest(self._scratch, path))
@@ -354,7 +356,7 @@ class OriginServer:
         )
         is_later |= is_locked and not entry.size  # a waiting rank may truncate a lock file
         is_same_file = request.identity == entry.identity
-        return Circumstances(is_later, is_same_file, is_locked, is_in_turn, is_busy)
+        return Circumstances(is_later, is_same_file, is_locked, is_in_turn, is_busy, checked)
 
     def _list(self, rank: int, path: str, *, is_first: bool) -> OriginReply:
         if is_first and self._is_visible(path) and os.path.isdir(path):
