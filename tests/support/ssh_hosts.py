@@ -99,13 +99,19 @@ class Machine:
         shown, answered, deadline_s = b"", 0, time.monotonic() + timeout_s
         try:
             with contextlib.suppress(OSError):  # the last process has closed the terminal
-                while select.select([terminal], [], [], max(0, deadline_s - time.monotonic()))[0]:
-                    shown += os.read(terminal, 65_536)
+                while time.monotonic() < deadline_s:
+                    # As in a shell, a run's helper process may keep the terminal open for longer.
+                    has_ended = process.poll() is not None
+                    if select.select([terminal], [], [], 0.2)[0]:
+                        shown += os.read(terminal, 65_536)
+                    elif has_ended:
+                        break
                     for prompt, answer in answers.items():
                         if prompt.encode() in shown[answered:]:
                             answered = len(shown)
                             os.write(terminal, answer.encode())
-                pytest.fail(f"{line!r} did not end within {timeout_s} s: {shown.decode()}")
+                else:
+                    pytest.fail(f"{line!r} did not end within {timeout_s} s: {shown.decode()}")
             return process.wait(COMMAND_S), shown.decode().replace("\r\n", "\n")
         finally:
             os.close(terminal)
