@@ -11,6 +11,7 @@ MACHINE = {
     "LD_LIBRARY_PATH": "/opt/cuda/lib64",
     "CUDA_VISIBLE_DEVICES": "",
     "HF_HOME": "/data/hf",
+    "HF_HUB_OFFLINE": "1",
     "HF_DATASETS_CACHE": "/data/sets",
     "https_proxy": "http://ada:hunter2@proxy:3128",
     "GREEDW_THREADS": "2",
