@@ -4,7 +4,8 @@ from collections.abc import Callable
 
 from greedw_p2p.cluster.log.entry import Entry
 from greedw_p2p.config import Config
-from greedw_p2p.description.progress import JobState
+from greedw_p2p.description.progress import JobPhase, JobState
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import EntryIndex, JobId, LineageId, MemberId, NodeId
 from greedw_p2p.testing.arithmetic import with_rounding
 from greedw_p2p.testing.host import SimHost
@@ -50,9 +51,12 @@ class LivenessCheck:
     def all_have_final_state(self) -> bool:
         """Return whether all members that could run the last job have its final checkpoint.
 
-        A member is exempt if no host that it can reach has that checkpoint.
+        A member is exempt if no host that it can reach has that checkpoint. A job that non-finite
+        gradients have paused writes none, although an earlier checkpoint may have the same state.
         """
         history, job = self._histories[self._recovery.newest], self._newest_entry().job
+        if job and job.phase is JobPhase.PAUSED and job.diagnosis.cause is Cause.NOT_FINITE:
+            return True
         state = history.states[history.chosen[history.newest]]
         holders = {
             host.member.id

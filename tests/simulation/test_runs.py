@@ -55,6 +55,13 @@ def test_cluster_recovers_from_round_blocked_by_crashed_member_and_failed_worker
 
 
 @pytest.mark.slow
+def test_job_that_non_finite_gradients_have_paused_needs_no_final_state() -> None:
+    """One member has the same state in the checkpoint of an earlier job."""
+    outcome = run_seed(CampaignSpec(2746, 2747, profile="alone"), 2746)
+    assert (outcome.fault, outcome.progress_required) == ("", True)
+
+
+@pytest.mark.slow
 def test_job_continues_although_the_only_worker_with_enough_memory_hangs() -> None:
     outcome = run_seed(CampaignSpec(1107, 1108, profile="programs"), 1107)
     assert (outcome.fault, outcome.progress_required) == ("", True)
