@@ -10,6 +10,7 @@ import msgspec
 from greedw_p2p.description.old_failures import diagnose_old_reason
 from greedw_p2p.description.spec import JobSpec, Text
 from greedw_p2p.diagnosis import NO_DIAGNOSIS, Diagnosis, primary_diagnosis
+from greedw_p2p.errors import Cause
 from greedw_p2p.ids import Counter, NodeId, NodeIdField, StateDigestField
 from greedw_p2p.limits import MEMBERS_MAX, TEXT_CHARS_MAX
 from greedw_p2p.record import Record
@@ -214,7 +215,8 @@ class JobState(Record, frozen=True):
         diagnosis = primary_diagnosis(fault.diagnosis for fault in faults)
         if self.spec.script is not None:
             return self.ended(JobPhase.FAILED, self._step_failure(faults), diagnosis)
-        advice = self._resume_advice(is_numeric=all(fault.is_numeric for fault in faults))
+        is_numeric = all(fault.is_numeric for fault in faults)
+        advice = self._resume_advice(diagnosis.cause, is_numeric=is_numeric)
         causes = "\n".join(map(str, group_by_cause((*faults, *failures))))
         causes = f"round {self.next_round + 1:,} has failed: {causes}"
         causes = causes[: TEXT_CHARS_MAX - len(str(advice)) - 2]
@@ -223,12 +225,16 @@ class JobState(Record, frozen=True):
         paused = self.ended(JobPhase.PAUSED, str(advice), diagnosis)
         return msgspec.structs.replace(paused, advice=advice)
 
-    def _resume_advice(self, *, is_numeric: bool) -> ResumeAdvice:
+    def _resume_advice(self, cause: Cause, *, is_numeric: bool) -> ResumeAdvice:
         resume = f"greedw resume {self.spec.id}"
         if not is_numeric:
+            export = f"greedw export {self.spec.id}"
+            saved = f"The earlier rounds are saved: {export} writes their weights"
+            if cause is Cause.DEVICE_LOST:  # it may have had the only copy of the newest rounds
+                saved = f"{export} writes the weights of the newest checkpoint"
             return ResumeAdvice(
-                f"The earlier rounds are saved: greedw export {self.spec.id} writes their weights. "
-                "If the error is in the program or its files, correct them and train again",
+                f"{saved}. If the error is in the program or its files, correct them and train "
+                "again",
                 "To repeat the round and continue",
                 resume,
             )

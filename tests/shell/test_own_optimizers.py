@@ -169,8 +169,11 @@ def test_bad_label_on_a_device_pauses_the_job(
     assert "is paused after round" in trained.err
     assert "loss() in bad_label.py failed" in trained.err
     export = "export", "-o", tmp_path / "model.safetensors", "--state-dir", cluster.first.state_dir
+    assert "rounds are saved" not in trained.err
+    if members == "ab":  # a machine that has lost its device fetches the state after the pause
+        cluster.wait_for(lambda: cluster.first.status()["checkpoint"], 60, "the checkpoint")
     exported = greedw(*export, limit_s=60)
     if "--together" in options:  # the only replica has committed rounds after its checkpoint
-        assert "its newest weights were lost with the device" in exported.err, exported
+        assert "its copy of the newest weights is lost" in exported.err, exported
         exported = greedw(*export, cluster.first.newest_job()["id"], limit_s=60)
     assert exported.code == 0, exported

@@ -261,7 +261,10 @@ def _remedy(job: JobStatus) -> str:
     if not job.state.has_ended:
         return f"to wait for it: greedw jobs {job.id}"
     if job.state is JobStage.PAUSED and Cause.named(job.cause) is Cause.DEVICE_LOST:
-        return "its newest weights were lost with the device"
+        return (
+            "a device has failed, and its copy of the newest weights is lost. If another machine "
+            "took part, run this command there"
+        )
     return _ELSEWHERE if job.round > job.first_round else "it has computed no round"
 
 
