@@ -413,10 +413,11 @@ with open("parts", "r+b", buffering=0) as file:
     open(f"opened-{rank}", "x").close()
     while not os.path.exists(f"opened-{1 - rank}"):
         time.sleep(0.05)
+    # If rank 1's part arrived before this write of rank 0, the file would have both.
+    while rank and not os.path.exists("written-0"):
+        time.sleep(0.05)
     os.pwrite(file.fileno(), b"x", rank)
     open(f"written-{rank}", "w").close()
-    while not os.path.exists(f"written-{1 - rank}"):
-        time.sleep(0.05)
 """
 
 
