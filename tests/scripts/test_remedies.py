@@ -366,3 +366,35 @@ def test_second_machine_computes_the_steps_whose_states_no_machine_has(greedw, s
     assert done.code == 0, done
     assert re.search(r"Samples.* b [1-9]\d* %", done.err), done.err
     assert_same_output("".join(before) + done.out, Reference.start("script.py", "alone").output())
+
+
+CLOSED_DATA = """
+import io, fixed_measurements
+fixed_measurements.fix_hand_over()
+file = io.BytesIO()
+class Rows(torch.utils.data.Dataset):
+    def __len__(self):
+        return len(data)
+    def __getitem__(self, index):
+        if file.closed:
+            raise ValueError("the file is closed")
+        return data[index]
+for step in greedw.train(model, DataLoader(Rows(), 8), sgd, loss, epochs=4):
+    if step.number == 15:
+        {leaving}
+print(f"{{model[0].weight.sum():.6f}}")
+file.close()
+"""
+
+
+def test_second_machine_computes_without_a_restart_if_the_data_stays_open(run):
+    Path("script.py").write_text(PRELUDE + CLOSED_DATA.format(leaving="file.close(); break"))
+    errors = " ".join(run("--env OWN_STEPS=5 script.py").err.split())
+    assert "keep the training's data open" in errors, errors
+    Path("script.py").write_text(PRELUDE + CLOSED_DATA.format(leaving="break"))
+
+    done = run("--env OWN_STEPS=5 script.py")
+
+    assert (done.code, "restart" in done.err) == (0, False), done
+    assert re.search(r"Samples.* b [1-9]\d* %", done.err), done.err
+    assert_same_output(done.out, Reference.start("script.py", "alone").output())

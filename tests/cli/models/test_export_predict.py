@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -290,3 +291,14 @@ def test_texts_are_classified_after_each_remedy(texts: Path, greedw: Run, tmp_pa
     assert "each label before its text" in refusal(greedw, mail, "--labels", labels, *state)
     mail.write_text("bill\tpay the bank\n")
     assert greedw("predict", mail, *state).out.startswith("1 of 1 sample correct")
+
+
+def test_file_of_an_older_job_is_classified_once_that_job_is_named(
+    table: Path, texts: Path, greedw: Run, tmp_path: Path
+) -> None:
+    state_dir = Path(shutil.copytree(texts, tmp_path / "state"))
+    write_trained_model(state_dir, "mnist-2nn", 31)
+    inputs = table.with_name("moved.tsv"), "--state-dir", state_dir
+    assert "select another job with --job JOB" in refusal(greedw, *inputs)
+
+    assert "of 120 samples correct" in greedw("predict", *inputs, "--job", "text-cnn-1").out
