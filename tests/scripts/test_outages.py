@@ -99,7 +99,7 @@ def test_script_continues_without_a_quorum_and_a_job_takes_over_when_it_returns(
 
 def test_script_returns_to_a_cluster_that_was_slow_for_a_while(home):
     home.clear("pace")
-    home.set("device", "early-offer")
+    home.set("device", "early-offer", "may-return")
     viewer = follow_job(home, ("busy",))
     home.wait_for_message("because the cluster is not faster")
     home.clear("busy")

@@ -56,10 +56,11 @@ def test_job_takes_over_without_a_slow_member_which_joins_later(home, framework)
     assert sum(map(int, shares.values())) == pytest.approx(100, abs=2), errors
     assert int(shares["desk"]) >= 100 * job["first_round"] // 320, errors
     if framework == "loop":  # the frameworks print lines of their own
-        # A late member and a change of mode each add a line, and their number depends on
-        # measured speeds. tests/cli/jobs/test_run_messages.py checks them with a fixed clock.
+        # A late member, a change of mode and a long wait each add a line, so their number depends
+        # on real times. The tests of ``tests/cli`` check them with a fixed clock.
         changes = re.findall(r"^Machines: ", errors, re.MULTILINE)[1:]
-        assert len(errors.splitlines()) - len(changes) <= 6, errors
+        waits = re.findall(r"^(?:Preparing|Waiting): ", errors, re.MULTILINE)
+        assert len(errors.splitlines()) - len(changes) - len(waits) <= 6, errors
     home.wait(lambda: not list(home.cluster.make_directory().glob("*/scripts/*/own-*")), "space")
 
 

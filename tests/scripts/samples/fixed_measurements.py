@@ -1,5 +1,6 @@
 """Gives a sample the same measurements on every host, in its own process and in its workers."""
 
+import math
 import os
 import time
 
@@ -17,6 +18,20 @@ def fix_speeds():
     """Let nothing but ``work`` take time."""
     fix_memory()
     measurements.fix_clock()
+
+
+def fix_reading():
+    """Let the analysis scan all samples, and count the time to read them as negligible."""
+    from greedw_p2p.compute.analysis import regrouping, sample_scan  # noqa: PLC0415
+
+    sample_scan._READING_S_MAX = regrouping._READING_FRACTION_MAX = math.inf
+
+
+def keep_job():
+    """Never let the script take its steps back, which depends on the real time of the rounds."""
+    from greedw_cli.scripts import followed_job  # noqa: PLC0415
+
+    followed_job._RETURN_MS_MIN = math.inf
 
 
 def work(seconds, clock_factor=1):

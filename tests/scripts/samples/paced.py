@@ -5,7 +5,8 @@ waits while a file has the name of its state directory, and builds other weights
 With ``slow``, only the member ``desk`` computes at a useful speed. The script changes a weight
 after step 3, except with the framework ``steady``, which is otherwise ``loop``. With ``hold``,
 it waits after its current step. With ``other-loss``, the member ``desk`` doubles the loss.
-The measured speeds are fixed, so they include neither these waits nor the host's load.
+The measured speeds are fixed, so they include neither these waits nor the host's load. Only with
+``may-return`` does the script leave a job that is not faster.
 """
 
 import os
@@ -14,7 +15,7 @@ import time
 from pathlib import Path
 
 import torch
-from fixed_measurements import fix_speeds, work
+from fixed_measurements import fix_speeds, keep_job, work
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -104,6 +105,8 @@ def train_with_lightning():
 
 
 fix_speeds()
+if GATES and not (IS_MEMBER or is_set("may-return")):
+    keep_job()
 while IS_MEMBER and any(map(is_set, Path.cwd().parts[1:])):
     time.sleep(0.1)
 torch.manual_seed(IS_MEMBER and is_set("other"))

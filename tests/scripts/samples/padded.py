@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 
 import torch
-from fixed_measurements import fix_speeds, work
+from fixed_measurements import fix_reading, fix_speeds, work
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
@@ -29,6 +29,7 @@ EVENTS = os.environ.get("EVENTS")
 
 if EVENTS and not IS_PRETRAINED:
     fix_speeds()
+    fix_reading()
 torch.manual_seed(0)
 draw = random.Random(1)
 # The last batch of an epoch is short.
