@@ -82,6 +82,14 @@ STATE = {
         +     seen.append(step.sums["correct"])
               print(sum(seen))
     """),
+    "log in the loss": Case("the loss writes the file log", "or in the loop's body", """
+          def logging_loss(model, batch):
+              value = loss(model, batch)
+        -     print(value.item(), file=open("log", "a"))
+              return value
+          for step in steps(logging_loss):
+              print(step.loss, file=open("log", "a"))
+    """, start=""),
     "counted buffer": Case("stay whole", METRICS, COUNTED_BUFFER.replace("ACCUMULATE", "1")),
     "counted buffer, accumulated": Case(
         "each batch updates", METRICS, COUNTED_BUFFER.replace("ACCUMULATE", "2")

@@ -128,7 +128,7 @@ def test_output_of_a_share_stays_out_of_the_scripts_logs(start_greedw, pair, out
     run = Run(start_greedw, pair.first, "loop", output)
 
     run.assert_pythons_result()
-    sizes = set(re.findall(r"reported size (\d+)", run.output + Path("out.sizes").read_text()))
+    sizes = set(re.findall(r"reported size (\d+)", run.output + Path("../out.sizes").read_text()))
     # A share has 4 samples. The script's checks have 2, and reach its files and trackers.
     assert sizes <= (set() if output == "late-print" else {"2"})
     assert run.workers == workers, run.log

@@ -1,7 +1,7 @@
 """Starts the jobs of one training call, along the paths of ``script_role.py``."""
 
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Final, NoReturn
 
@@ -40,6 +40,7 @@ from greedw_p2p.scripts.script_process.failures import (
     warning_on_failure,
 )
 from greedw_p2p.scripts.script_process.job_follower import JobFollower
+from greedw_p2p.scripts.script_process.loss_reports import refusing_reports
 from greedw_p2p.scripts.script_process.order_guard import OrderGuard
 from greedw_p2p.scripts.script_process.pending_guard import (
     CHANGED_SAMPLES,
@@ -156,6 +157,10 @@ class JobStarts:
         with warning_on_failure(JOB_MAY_STAY), self._run.leaving_job(step):
             pass
 
+    def _refusing_reports(self) -> AbstractContextManager[None]:
+        """Return a context for the first checks. A user who asks for a job accepts its logs."""
+        return refusing_reports(self.recipe) if self._run.prefers_own_steps else nullcontext()
+
     # -- the training call ------------------------------------------------------------------------
 
     def start(self, *, has_trained: bool) -> None:
@@ -180,7 +185,7 @@ class JobStarts:
         """Make up for the records and the checks that a restart and a further job need."""
         with self._checking():
             self._run.begin_alone(self.recipe, RecipeSummary.unexamined(self.recipe))
-            with restoring_samples(self.recipe):
+            with restoring_samples(self.recipe), self._refusing_reports():
                 if self.changes is None:
                     self.changes = record_set_up(self.recipe)
                     check_steps(self.recipe)
@@ -211,7 +216,11 @@ class JobStarts:
     def restart(self, find_job: Callable[[], ScriptJob | None], *, has_state: bool) -> None:
         """Continue a run. ``find_job`` loads its resume point; raises GreedwError."""
         # The earlier process may have saved no state, because it could not make this record.
-        with nullcontext() if has_state else self._checking(), restoring_samples(self.recipe):
+        with (
+            nullcontext() if has_state else self._checking(),
+            restoring_samples(self.recipe),
+            nullcontext() if has_state else self._refusing_reports(),
+        ):
             self.changes = record_set_up(self.recipe)
         job = find_job()
         if isinstance(self.role, roles.Alone):
@@ -255,7 +264,7 @@ class JobStarts:
         self.handle(roles.FirstStepBegan(pending, first))
 
     def _examine_now(self, *, needs_state: bool) -> tuple[RecipeSummary, bytes]:
-        with restoring_samples(self.recipe):
+        with restoring_samples(self.recipe), self._refusing_reports():
             changes = record_set_up(self.recipe)
             check_steps(self.recipe)
             self.changes = changes
@@ -276,7 +285,12 @@ class JobStarts:
     def examine(self, role: roles.Observing, step: int) -> None:
         """Examine the script after its first step, and complete or replace the offer."""
         examination = None
-        with self._checking(), self._run.excluding_time(), without_breakpoints():
+        with (
+            self._checking(),
+            self._run.excluding_time(),
+            without_breakpoints(),
+            self._refusing_reports(),
+        ):
             examination = role.first.examine()
         self.changes = role.first.changes
         if self.changes is None and self._run.needs_own_states:

@@ -12,6 +12,7 @@ A step has three ways to produce output, and each has a rule that needs no name 
 
 import io
 import os
+import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -58,6 +59,9 @@ _TRACKER_MODULES: Final = (
     "torch.utils.tensorboard", "torchvision.io", "transformers.integrations.integration_utils",
 )  # fmt: skip
 
+OPEN_LOG: Final = "an open file"
+_TABLE_WRITERS: Final = frozenset({"_csv.writer", "csv.DictWriter"})
+
 _LIGHTNING_TRACKERS: Final = frozenset({"logger", "loggers"})
 """The properties of Lightning's module and trainer, whose values the search does not reach."""
 
@@ -71,10 +75,11 @@ class StepWriteError(BaseException):
 
 def possible_tracker(search: InputSearch) -> str:
     """Return the name of a library or a class through which a step may report; or else ""."""
-    return next(_possible_trackers(search), "")
+    return next(possible_trackers(search), "")
 
 
-def _possible_trackers(search: InputSearch) -> Iterator[str]:
+def possible_trackers(search: InputSearch) -> Iterator[str]:
+    """Yield all candidates of ``possible_tracker``."""
     inputs, names = search.inputs(), search.names
     for modules in names.imports.values():
         yield from (one for one in modules if not _only_computes(one))
@@ -95,12 +100,21 @@ def _trackers_in(value: Any) -> Iterator[str]:  # noqa: ANN401
         yield from _trackers_in(value.__self__)
     elif is_a(value, io.IOBase):
         if not (value.closed or is_a(value, io.BufferedReader)) and value.writable():
-            yield "an open file"
+            yield OPEN_LOG if _is_log(value) else "a stream"
+    elif _TABLE_WRITERS & library_classes(kind):
+        yield OPEN_LOG
     elif "accelerate.Accelerator" in library_classes(kind):
         if attributes_of(value).get("trackers"):
             yield kind.__name__
     elif not is_a(value, (torch.nn.Module, torch.Tensor, torch.utils.data.Dataset)):
         yield from (one for one in _modules_of(value) if not _only_computes(one))
+
+
+def _is_log(file: io.IOBase) -> bool:
+    """Return whether a writable stream is neither a standard one nor open for updates of data."""
+    if any(file is one for one in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)):
+        return False
+    return not file.readable() or str(getattr(file, "mode", "")).startswith("a")
 
 
 def _modules_of(value: Any) -> list[str]:  # noqa: ANN401
@@ -130,12 +144,13 @@ def private_output(is_of_worker: Callable[[], bool]) -> Generator[None]:
     """
     with (
         discarding_output(is_of_worker),
-        reporting_file_uses(_refuse_write, NATIVE_FUNCTIONS, in_forks=True),
+        reporting_file_uses(refuse_write, NATIVE_FUNCTIONS, in_forks=True),
     ):
         yield
 
 
-def _refuse_write(given: str, use: FileUse) -> None:
+def refuse_write(given: str, use: FileUse) -> None:
+    """Raise StepWriteError if the script's own code is about to change a file, except a cache."""
     if use not in _WRITING_USES or is_ignored(path := os.path.abspath(given)):
         return
     modules = list(map(module_name, call_stack()))

@@ -4,9 +4,9 @@ Only the feature ``random`` draws from the global generators after the set-up, s
 correct run agrees.
 """
 
+import codecs
 import collections
 import copy
-import csv
 import json
 import logging
 import os
@@ -261,7 +261,7 @@ class ReportingTraining(Training):
     def __init__(self, fold):
         super().__init__(fold)
         self.messages = logging.getLogger("composed")
-        self.messages.addHandler(logging.FileHandler(f"{OUT}.sizes"))
+        self.messages.addHandler(logging.FileHandler(f"../{OUT}.sizes"))
 
     def loss(self, batch):
         if self.optimizer.param_groups[0]["lr"] < 0.017:
@@ -273,17 +273,20 @@ class ReportingTraining(Training):
             print(text)
             self.messages.critical(text)
         elif "late-file" in FEATURES:
-            with open(f"{OUT}.sizes", "a") as file:
+            # A file in the working directory would keep the script alone.
+            with open(f"../{OUT}.sizes", "a") as file:
                 print(text, file=file)
 
 
 class TrackedTraining(ReportingTraining):
+    """Reports through a library that greedw does not know as a tracker."""
+
     def __init__(self, fold):
         super().__init__(fold)
-        self.tracker = csv.writer(open(f"{OUT}.sizes", "w", buffering=1))
+        self.tracker = codecs.getwriter("ascii")(open(f"../{OUT}.sizes", "wb", buffering=0))
 
     def report(self, text):
-        self.tracker.writerow([text])
+        self.tracker.writelines([text])
 
 
 def training_class():

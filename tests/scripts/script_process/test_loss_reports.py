@@ -1,0 +1,136 @@
+"""A loss that writes a log gives the log of python. Forks stand in for members."""
+
+from importlib.util import find_spec
+
+import pytest
+
+pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
+
+from tests.scripts.forked_jobs import printed_in_fork
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+SCRIPT = """
+import csv, logging, sys, tempfile, types, greedw, torch
+from pathlib import Path
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+sgd = torch.optim.SGD(model.parameters(), 0.1)
+data = torch.randn(32, 4)
+log = open("log", "w", buffering=1)
+{set_up}
+
+def loss(model, batch, self=None):
+    value = model(batch).square().mean()
+    {statement}
+    return value
+
+{training}
+print(Path("log").read_text(), model.bias.item())
+"""
+TRAININGS = {
+    "torch._dynamo": """
+for step in greedw.train(model, torch.utils.data.DataLoader(data, 8), sgd, loss, epochs=4):
+    pass
+""",
+    "lightning": """
+import lightning
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = model
+    def training_step(self, batch):
+        return loss(self.net, batch, self)
+    def configure_optimizers(self):
+        return sgd
+class Logger(lightning.pytorch.loggers.Logger):
+    name, version, experiment = "log", 0, log
+    log_metrics = log_hyperparams = lambda *_, **__: None
+quiet = {"enable_progress_bar": False, "enable_checkpointing": False, "enable_model_summary": False}
+trainer = lightning.Trainer(max_epochs=4, accelerator="cpu", logger=Logger(), **quiet)
+trainer.fit(Module(), torch.utils.data.DataLoader(data, 8))
+""",
+    "transformers.trainer": """
+import transformers
+class Trainer(transformers.Trainer):
+    def compute_loss(self, model, inputs, **_):
+        return loss(model, inputs["x"])
+arguments = transformers.TrainingArguments(
+    "out", num_train_epochs=4, use_cpu=True, remove_unused_columns=False, save_strategy="no",
+    disable_tqdm=True,
+)
+trainer = Trainer(model, arguments, train_dataset=[{"x": x} for x in data], optimizers=(sgd, None))
+trainer.remove_callback(transformers.PrinterCallback)
+trainer.train()
+""",
+}
+LOOP = "torch._dynamo"
+APPEND = "with open('log', 'a') as file: print(value.item(), file=file)"
+WANDB = "wandb = sys.modules['wandb'] = types.ModuleType('wandb'); wandb.log = lambda _: None"
+CACHE = """
+class Cached(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows = rows
+    def __len__(self):
+        return len(self.rows)
+    def __getitem__(self, number):
+        torch.save(self.rows[number].clone(), f"cache-{number}")
+        return self.rows[number]
+data = Cached(data)
+"""
+
+
+@pytest.fixture
+def run(call, tmp_path):
+    def run(package, statement, set_up, **options):
+        if not find_spec(package.partition(".")[0]):
+            pytest.skip("pip install -r tests/frameworks.txt")
+        parts = {"statement": statement, "set_up": set_up, "training": TRAININGS[package]}
+        (script := tmp_path / "script.py").write_text(SCRIPT.format(**parts))
+        return call(printed_in_fork, package, script, **options)
+
+    return run
+
+
+@pytest.mark.boundary(cases=2)
+@pytest.mark.parametrize(
+    ("package", "statement", "set_up", "action"),
+    [
+        (LOOP, APPEND, "", "writes the file log"),
+        (LOOP, "print(value.item(), file=log)", "", "reports to an open file"),
+        (LOOP, "if value < 0.1: log.write(f'{value}')", "", "reports to an open file"),
+        (LOOP, "log.write(f'{value}')", "log = open('log', 'a+', 1)", "an open file"),
+        (LOOP, "table.writerow([value.item()])", "table = csv.writer(log)", "an open file"),
+        (LOOP, "torch.save(batch, 'batch.pt')", "", "writes the file batch.pt"),
+        (LOOP, "if value < 0.1: wandb.log({'loss': value})", WANDB, "reports to wandb"),
+        ("lightning", APPEND, "", "writes the file log"),
+        ("lightning", "self.logger.experiment.write(f'{value}')", "", "Lightning's logger"),
+        ("transformers.trainer", APPEND, "", "writes the file log"),
+    ],
+)
+def test_script_whose_loss_reports_stays_alone_with_pythons_log(
+    run, package, statement, set_up, action
+):
+    expected, _, _ = run(package, statement, set_up, has_jobs=False)
+
+    found, (warning,), jobs = run(package, statement, set_up, has_jobs=True, own_steps=3)
+
+    assert (found, jobs) == (expected, [])
+    assert action in warning
+
+
+@pytest.mark.parametrize(
+    ("statement", "set_up"),
+    [
+        ("print(value, file=errors)", "errors = sys.stderr"),
+        ("messages.info(value)", "messages = logging.getLogger('loss')"),
+        ("with tempfile.TemporaryFile() as file: file.write(b'x')", ""),
+        ("pass", "def evaluate(): log.write('')"),
+        ("pass", CACHE),
+    ],
+    ids=["standard stream", "logging", "temporary file", "evaluation", "cache of the data"],
+)
+def test_job_takes_over_if_the_loss_keeps_no_log(run, statement, set_up):
+    _, warnings, jobs = run(LOOP, statement, set_up, has_jobs=True, own_steps=3)
+
+    assert (warnings, max(jobs[-1])) == ([], 16)
