@@ -365,4 +365,5 @@ def test_value_that_cannot_return_is_refused_if_the_script_reads_it(fit, metrics
 
     with pytest.raises(ProgramError, match=name) as refusal:
         fit(Hooks, is_job=True)
-    assert ": python " in refusal.value.hint
+    remedy = "AUROC(thresholds=100)" if name == "self.ranks" else "such as Accuracy or MeanMetric"
+    assert remedy in refusal.value.hint
