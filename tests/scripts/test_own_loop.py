@@ -149,7 +149,7 @@ def test_queued_run_begins_its_own_steps_at_its_turn_and_a_job_takes_over(home):
 
 def test_queued_job_outlasts_its_script_which_then_takes_its_steps_back(home):
     home.framework = "steady"
-    home.set("second", "third", "slow")
+    home.set("second", "third", "slow", "may-return")
     first = home.submit()
     home.wait_for_message("trains by itself")
     directory = home.run

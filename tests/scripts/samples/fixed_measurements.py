@@ -34,6 +34,13 @@ def keep_job():
     followed_job._RETURN_MS_MIN = math.inf
 
 
+def use_worker_process():
+    """Give this machine a worker process, and never a thread of the script."""
+    from greedw_cli.scripts.script_process import worker_choice  # noqa: PLC0415
+
+    worker_choice.WorkerChoice.obstacle = lambda *_: "a test needs a process"
+
+
 def work(seconds, clock_factor=1):
     """Take exactly this time. It also passes really, because the daemons time whole rounds."""
     time.sleep(seconds)

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 import torch
-from fixed_measurements import fix_speeds, keep_job, work
+from fixed_measurements import fix_speeds, keep_job, use_worker_process, work
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -107,6 +107,8 @@ def train_with_lightning():
 fix_speeds()
 if GATES and not (IS_MEMBER or is_set("may-return")):
     keep_job()
+if not IS_MEMBER and any(map(is_set, ["desk", "other-loss", "split"])):
+    use_worker_process()  # these gates would not act on a thread of the script
 while IS_MEMBER and any(map(is_set, Path.cwd().parts[1:])):
     time.sleep(0.1)
 torch.manual_seed(IS_MEMBER and is_set("other"))
