@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import Final
 
 from greedw_daemon.system import system_calls
-from greedw_daemon.system.proc_files import descriptor_path, open_files
 from greedw_p2p.compute import patches
 
 _LINE_BYTES: Final = 256
@@ -29,6 +28,9 @@ def publish_patches() -> None:
 
 def patches_of(pid: int) -> list[str]:
     """Return the active patches of a process; none if it has no table or cannot be inspected."""
+    # It imports psutil, which the user's processes must not get from ``publish_patches``.
+    from greedw_daemon.system.proc_files import descriptor_path, open_files  # noqa: PLC0415
+
     prefix = f"/memfd:{_table_name(pid)} "
     for file in open_files(pid, lambda path: path.startswith(prefix)):
         with suppress(OSError):

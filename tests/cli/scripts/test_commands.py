@@ -144,6 +144,7 @@ print(json.dumps([facts, random.random()]))
 
 
 @pytest.mark.slow
+@pytest.mark.boundary
 def test_unrelated_subprocesses_and_the_users_sitecustomize_are_undisturbed(monkeypatch):
     write("own/sitecustomize.py", "OWN = 1")
     write("train.py", DESCRIBE)
