@@ -25,7 +25,7 @@ UNRELATED = {
         "_TemporaryFileCloser", "_StringGlobber", "_asdict", "_exit", "_fields", "_find_and_load",
         "_collections_abc", "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
         "_thread", "_obj", "_wrapper", "_abc_", "_NormalAccessor", "_iterate_directories",
-        "_select_from", "_samefile", "_stat", "_current_frames", "_bootstrap",
+        "_select_from", "_samefile", "_stat", "_current_frames", "_bootstrap", "_csv",
     },
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_custom_shell_complete", "_usage_display_name"},
