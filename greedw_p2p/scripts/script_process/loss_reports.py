@@ -3,16 +3,19 @@
 Two rules find such a loss before one of greedw's checks adds an entry to the log:
 
 1. Its own code, on any branch, names a known tracker or a file that is open for its output.
-2. A check's call of the loss is about to write a file in the working directory.
+2. A check's call of the loss is about to write a file, other than a temporary one or a cache.
 
 A path that only later steps open is not found.
 """
 
 import os
-from collections.abc import Generator, Iterator
+import tempfile
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
+from greedw_p2p.compute.interception.caches import cache_directories
 from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.shipping.file_layout import is_within
@@ -43,9 +46,11 @@ def refusing_reports(recipe: Recipe) -> Generator[None]:
     if tracker := next(trackers_of(recipe.search), ""):
         raise _refusal(f"reports to {tracker}")
     loss = recipe.loss
+    scratch = [tempfile.gettempdir(), "/dev/shm", *cache_directories([os.getcwd()]).named]  # noqa: S108
+    refuse = partial(_refuse_lasting_write, scratch)
 
     def watched_loss(batch: Batch, position: BatchPosition) -> Loss | None:
-        with reporting_file_uses(_refuse_project_write, NATIVE_FUNCTIONS):
+        with reporting_file_uses(refuse, NATIVE_FUNCTIONS):
             return loss(batch, position)
 
     try:
@@ -67,15 +72,16 @@ def trackers_of(search: InputSearch) -> Iterator[str]:
             yield from (one for one in _TRACKERS if f"{name}.".startswith(f"{one}."))
 
 
-def _refuse_project_write(given: str, use: FileUse) -> None:
-    # Elsewhere, a step may keep a lock or a temporary file on each machine.
-    if is_within(os.path.abspath(given), os.getcwd()):
+def _refuse_lasting_write(scratch: Sequence[str], given: str, use: FileUse) -> None:
+    """Allow only writes that are in a ``scratch`` directory, and outside the working directory."""
+    path = os.path.abspath(given)
+    if is_within(path, os.getcwd()) or not any(is_within(path, one) for one in scratch):
         refuse_write(given, use)
 
 
 def _refusal(action: str) -> ProgramError:
     return ProgramError(
         f"the loss {action}, which would lack the steps of the other machines",
-        hint="return the value from the loss or pass it to self.log, and write it in a callback "
-        "or in the loop's body",
+        hint="return the value from the loss function, or pass it to Lightning's self.log. Then "
+        "write it in a callback or in the loop's body",
     )

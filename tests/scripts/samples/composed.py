@@ -273,7 +273,7 @@ class ReportingTraining(Training):
             print(text)
             self.messages.critical(text)
         elif "late-file" in FEATURES:
-            # A file in the working directory would keep the script alone.
+            # Only a temporary file outside the working directory lets a job take over.
             with open(f"../{OUT}.sizes", "a") as file:
                 print(text, file=file)
 

@@ -11,7 +11,7 @@ from tests.scripts.forked_jobs import printed_in_fork
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 SCRIPT = """
-import csv, logging, sys, tempfile, types, greedw, torch
+import csv, logging, os, sys, tempfile, types, greedw, torch
 from pathlib import Path
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
@@ -67,6 +67,12 @@ trainer.train()
 LOOP = "torch._dynamo"
 APPEND = "with open('log', 'a') as file: print(value.item(), file=file)"
 WANDB = "wandb = sys.modules['wandb'] = types.ModuleType('wandb'); wandb.log = lambda _: None"
+OUTSIDE = "tempfile.tempdir = tempfile.mkdtemp(dir='.')"  # the tests' own directory is temporary
+LIBRARY_CACHE = f"""{OUTSIDE}
+cache = Path("../kernels").resolve()
+cache.mkdir(exist_ok=True)
+os.environ["NUMBA_CACHE_DIR"] = str(cache)
+"""
 CACHE = """
 class Cached(torch.utils.data.Dataset):
     def __init__(self, rows):
@@ -102,6 +108,7 @@ def run(call, tmp_path):
         (LOOP, "log.write(f'{value}')", "log = open('log', 'a+', 1)", "an open file"),
         (LOOP, "table.writerow([value.item()])", "table = csv.writer(log)", "an open file"),
         (LOOP, "torch.save(batch, 'batch.pt')", "", "writes the file batch.pt"),
+        (LOOP, "Path('../log').write_text('')", OUTSIDE, "writes the file /"),
         (LOOP, "if value < 0.1: wandb.log({'loss': value})", WANDB, "reports to wandb"),
         ("lightning", APPEND, "", "writes the file log"),
         ("lightning", "self.logger.experiment.write(f'{value}')", "", "Lightning's logger"),
@@ -125,10 +132,18 @@ def test_script_whose_loss_reports_stays_alone_with_pythons_log(
         ("print(value, file=errors)", "errors = sys.stderr"),
         ("messages.info(value)", "messages = logging.getLogger('loss')"),
         ("with tempfile.TemporaryFile() as file: file.write(b'x')", ""),
+        ("(cache / 'kernel').write_text('')", LIBRARY_CACHE),
         ("pass", "def evaluate(): log.write('')"),
         ("pass", CACHE),
     ],
-    ids=["standard stream", "logging", "temporary file", "evaluation", "cache of the data"],
+    ids=[
+        "standard stream",
+        "logging",
+        "temporary file",
+        "library",
+        "evaluation",
+        "cache of the data",
+    ],
 )
 def test_job_takes_over_if_the_loss_keeps_no_log(run, statement, set_up):
     _, warnings, jobs = run(LOOP, statement, set_up, has_jobs=True, own_steps=3)
