@@ -146,6 +146,9 @@ class Recipe:
     average_rules: list[AverageRule] = field(default_factory=list[AverageRule])
     """The weight averages that members update. The user's process chooses them."""
 
+    dry_run_obstacles: list[str] = field(default_factory=list[str])
+    """The reasons why only the script itself may call its loss."""
+
     framework_averages: Callable[[], Mapping[int, Callable[[int], bool]]] = dict
     """Returns, by the id of an average, whether the framework updates it after a step."""
 
@@ -238,7 +241,9 @@ class Recipe:
 
     @cached_property
     def writes(self) -> StepWrites:
-        """What a step writes, and the names that its own code reads."""
+        """What a step writes, and the names that its own code reads; raises ProgramError."""
+        if self.dry_run_obstacles:
+            raise ProgramError(self.dry_run_obstacles[0])
         self.initialize()
         # ``StepWrites`` does not observe the trained parameters.
         undoing = undoing_tensor_writes(lambda: self.trained)

@@ -44,7 +44,7 @@ _LOGGER_USES: Final = frozenset({"experiment", "log_image", "log_metrics", "log_
 def refusing_reports(recipe: Recipe) -> Generator[None]:
     """Return the context of a script's first checks; raises ProgramError."""
     if tracker := next(trackers_of(recipe.search), ""):
-        raise _refusal(f"reports to {tracker}")
+        raise _refusal(recipe, f"reports to {tracker}")
     loss = recipe.loss
     scratch = [tempfile.gettempdir(), "/dev/shm", *cache_directories([os.getcwd()]).named]  # noqa: S108
     refuse = partial(_refuse_lasting_write, scratch)
@@ -57,7 +57,7 @@ def refusing_reports(recipe: Recipe) -> Generator[None]:
         with assigned(recipe, loss=watched_loss):
             yield
     except StepWriteError as error:
-        raise _refusal(f"writes {describe_files([str(error)])}") from None
+        raise _refusal(recipe, f"writes {describe_files([str(error)])}") from None
 
 
 def trackers_of(search: InputSearch) -> Iterator[str]:
@@ -79,7 +79,9 @@ def _refuse_lasting_write(scratch: Sequence[str], given: str, use: FileUse) -> N
         refuse_write(given, use)
 
 
-def _refusal(action: str) -> ProgramError:
+def _refusal(recipe: Recipe, action: str) -> ProgramError:
+    """Return the error, and prevent later calls of the loss, such as that for the final weights."""
+    recipe.dry_run_obstacles.append(f"that needs a further call of the loss, which {action}")
     return ProgramError(
         f"the loss {action}, which would lack the steps of the other machines",
         hint="return the value from the loss function, or pass it to Lightning's self.log. Then "

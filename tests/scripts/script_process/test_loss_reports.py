@@ -1,11 +1,13 @@
-"""A loss that writes a log gives the log of python. Forks stand in for members."""
+"""A loss that writes a log gives the log of python. Forks stand in for most members."""
 
 from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
+from tests.scripts.conftest import WAIT_S, Reference
 from tests.scripts.forked_jobs import printed_in_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -149,3 +151,21 @@ def test_job_takes_over_if_the_loss_keeps_no_log(run, statement, set_up):
     _, warnings, jobs = run(LOOP, statement, set_up, has_jobs=True, own_steps=3)
 
     assert (warnings, max(jobs[-1])) == ([], 16)
+
+
+@pytest.mark.boundary(cases=1)
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("package", TRAININGS)
+@pytest.mark.parametrize("statement", [APPEND, "print(value.item(), file=log)"])
+def test_whole_command_on_real_daemons_leaves_pythons_log(greedw, pair, package, statement):
+    if not find_spec(package.partition(".")[0]):
+        pytest.skip("pip install -r tests/frameworks.txt")
+    parts = {"statement": statement, "set_up": "", "training": TRAININGS[package]}
+    Path("script.py").write_text(SCRIPT.format(**parts))
+    Reference.start("script.py", "alone").output()
+    expected = Path("log").read_text()
+
+    done = greedw("run", "--state-dir", pair.first.state_dir, "script.py", limit_s=WAIT_S)
+
+    assert (done.code, done.err.count("warning: ")) == (0, 1), done.err
+    assert (Path("log").read_text(), expected.count("\n")) == (expected, 16)
