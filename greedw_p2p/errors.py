@@ -72,6 +72,9 @@ class Cause(StrEnum):
     UNFROZE_PARAMETER = "unfroze-parameter"
     """The subject of these three is the name of the variable, tensor or parameter."""
 
+    WROTE_FILE = "wrote-file"
+    """A script's loss was about to write a file, whose name is the subject."""
+
     OUT_OF_MEMORY = "out-of-memory"
     """The smallest pass of some samples exceeds a machine's memory. Another may compute them."""
 

@@ -50,12 +50,12 @@ FOLLOWED_STEPS = []
 """The arguments of each ``note_followed_steps`` in this process."""
 
 
-def train(recipe):
+def train(recipe, *, discards_writes=True):
     """Return each step's loss or fault, the kept states, and the values for the guards."""
     settings, losses, states, outcomes = recipe.settings, {}, {}, {}
     own_loss, os.environ["GREEDW_MEMBER"] = recipe.loss, "1"
 
-    guard = MemberGuard(recipe)
+    guard = MemberGuard(recipe, discards_writes=discards_writes)
 
     def loss(batch, position):
         with guard.watching(position.step):
@@ -196,7 +196,7 @@ class ForkedPendingJob:
         self.recipe.orders.adopt(read_order(Path(path)))
         load_tensors(self.recipe, path)
         load_optimizer_state(self.recipe.optimization, path)
-        return train(replace(self.recipe, settings=self.settings_at(step)))
+        return train(replace(self.recipe, settings=self.settings_at(step)), discards_writes=False)
 
     @property
     def is_ready(self):

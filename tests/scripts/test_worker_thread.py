@@ -12,6 +12,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
+import torch
+
 from tests.scripts.conftest import ENVIRONMENT, WAIT_S, Reference, assert_same_files, newest_job
 from tests.scripts.device_cluster import assert_same_log, device_cluster, with_device
 from tests.support.hand_over import OWN_STEPS
@@ -122,7 +124,7 @@ def test_late_write_to_a_shared_weight_restarts_the_script(start_greedw, pair, w
 
 @pytest.mark.parametrize(
     ("output", "workers"),
-    [("late-print", [THREAD]), ("late-file", [THREAD, PROCESS]), ("late-tracker", [PROCESS])],
+    [("late-print", [THREAD]), ("late-temporary", [THREAD, PROCESS]), ("late-tracker", [PROCESS])],
 )
 def test_output_of_a_share_stays_out_of_the_scripts_logs(start_greedw, pair, output, workers):
     run = Run(start_greedw, pair.first, "loop", output)
@@ -132,6 +134,20 @@ def test_output_of_a_share_stays_out_of_the_scripts_logs(start_greedw, pair, out
     # A share has 4 samples. The script's checks have 2, and reach its files and trackers.
     assert sizes <= (set() if output == "late-print" else {"2"})
     assert run.workers == workers, run.log
+    run.assert_both_have_computed()
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize(
+    ("output", "read"),
+    [("late-file", Path.read_text), ("late-logging", Path.read_text), ("late-save", torch.load)],
+)
+def test_file_of_later_steps_has_pythons_content(start_greedw, pair, framework, output, read):
+    run = Run(start_greedw, pair.first, framework, output)
+
+    run.assert_pythons_result()
+    assert read(Path("out.log")) == read(Path("alone.log"))
+    assert "the script has written out.log inside its step" in run.output
     run.assert_both_have_computed()
 
 

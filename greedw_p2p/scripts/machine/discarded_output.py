@@ -55,6 +55,11 @@ def without_own_output() -> Generator[None]:
         _IS_CHECK.reset(token)
 
 
+def is_checking() -> bool:
+    """Return whether this thread is in the context of a check."""
+    return _IS_CHECK.get()
+
+
 def _is_own_output_of_check() -> bool:
     callers = (one for one in map(module_name, call_stack()) if one not in _INTERMEDIARIES)
     return _IS_CHECK.get() and is_own_module(next(callers, None)) and not is_in_signal_handler()

@@ -17,13 +17,15 @@ from greedw_p2p.scripts.inputs.metric_watch import MetricUse, watching_metrics
 from greedw_p2p.scripts.inputs.unread_variables import WatchedVariables, key_of
 from greedw_p2p.scripts.recipes.recipe import Recipe
 from greedw_p2p.scripts.script_code.own_code import is_own_module
+from greedw_p2p.scripts.script_process.loss_reports import WriteGuard, refusing_log_records
 
 
 class MemberGuard:
-    """Watches the calls of the loss for absent gradients, and for reads and writes of variables."""
+    """Watches the calls of the loss for absent gradients, uses of variables and writes of files."""
 
-    def __init__(self, recipe: Recipe) -> None:
+    def __init__(self, recipe: Recipe, *, discards_writes: bool) -> None:
         self._recipe: Final = recipe
+        self._files: Final = None if discards_writes else WriteGuard()
         self._variables: Final = recipe.own_variables()
         # An evaluation may need a number that follows the step, such as a temperature.
         watched = {one.path for one in step_dependent(recipe)}
@@ -60,6 +62,14 @@ class MemberGuard:
                     f"the step begins to read {names}", cause=Cause.READ_VARIABLE, subject=names
                 )
 
+    @contextmanager
+    def _refusing_writes(self) -> Generator[None]:
+        if self._files is None:
+            yield
+            return
+        with self._files.refusing(), refusing_log_records():
+            yield
+
     def _watched(self, step: Callable[..., object]) -> Callable[..., object]:
         @wraps(step)
         def watched_step(*args: object, **kwargs: object) -> object:
@@ -83,6 +93,7 @@ class MemberGuard:
             self._variables.watching(writes),
             nullcontext() if step is None else refusing_gradients(),
             nullcontext() if step is None else self.refusing_reads(),
+            nullcontext() if step is None else self._refusing_writes(),
         ):
             yield
         if step is None:

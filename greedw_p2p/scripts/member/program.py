@@ -114,7 +114,7 @@ class ScriptProgram(AdmittedProgram):
         with self.wrap_errors("the set-up"):
             recipe = self._recipe = self._set_up(launch)
             self.batch_size = recipe.orders.batch_size
-            self._guard = MemberGuard(recipe)
+            self._guard = MemberGuard(recipe, discards_writes=launch.discards_writes)
             self._terms = TermGuard(recipe.loss, recipe.dry_run)
             self._order = JobOrder(recipe.orders, launch.order)
         settings = self._recipe_summary.settings

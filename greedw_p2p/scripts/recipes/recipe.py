@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import starmap
@@ -148,6 +148,9 @@ class Recipe:
 
     dry_run_obstacles: list[str] = field(default_factory=list[str])
     """The reasons why only the script itself may call its loss."""
+
+    loss_guard: Callable[[], AbstractContextManager[None]] = nullcontext
+    """The context in which ``loss`` runs, for the checks that call the script's loss directly."""
 
     framework_averages: Callable[[], Mapping[int, Callable[[int], bool]]] = dict
     """Returns, by the id of an average, whether the framework updates it after a step."""

@@ -319,6 +319,9 @@ class ScriptLaunch(Record, frozen=True):
     order: bytes = b""
     """The script's ``OrderRecord`` at the submission. A job of version 0.5 has none."""
 
+    discards_writes: bool = True
+    """Whether the user has asked for a job. Otherwise a step fails if its loss writes a file."""
+
     @classmethod
     def of(
         cls,
@@ -330,6 +333,8 @@ class ScriptLaunch(Record, frozen=True):
         start_file: bytes = b"",
         earlier_trainings: Sequence[bytes] = (),
         order: bytes = b"",
+        *,
+        discards_writes: bool = True,
     ) -> Self:
         """Describe this process. The job's directory is a copy of ``root``, and has ``main``."""
         kind, target = invocation.portable_entry()
@@ -346,6 +351,7 @@ class ScriptLaunch(Record, frozen=True):
             os.fsencode(invocation.python_path),
             tuple(earlier_trainings),
             order,
+            discards_writes,
         )
 
     @property

@@ -71,5 +71,7 @@ def divergence_of(error: GreedwError) -> Divergence | None:  # noqa: PLR0911
             return Divergence(f"changed {error.subject} inside its step", is_lasting=True)
         case Cause.UNFROZE_PARAMETER:
             return Divergence(f"unfrozen {error.subject} inside its step")
+        case Cause.WROTE_FILE:
+            return Divergence(f"written {error.subject} inside its step", is_lasting=True)
         case _:
             return None

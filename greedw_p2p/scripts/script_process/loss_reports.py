@@ -5,30 +5,36 @@ Two rules find such a loss before one of greedw's checks adds an entry to the lo
 1. Its own code, on any branch, names a known tracker or a file that is open for its output.
 2. A check's call of the loss is about to write a file, other than a temporary one or a cache.
 
-A path that only later steps open is not found.
+A write that only later steps make fails the member's step, or the check, before it happens. The
+script then computes that step and all later ones. A record of ``logging`` for a file fails only a
+member's step, because the checks discard their records.
 """
 
+import logging
 import os
 import tempfile
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Final
 
+from greedw_p2p.compute import patches
 from greedw_p2p.compute.interception.caches import cache_directories
 from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.shipping.file_layout import is_within
+from greedw_p2p.errors import Cause
 from greedw_p2p.scripts.inputs.file_uses import NATIVE_FUNCTIONS, FileUse, reporting_file_uses
 from greedw_p2p.scripts.inputs.input_search import InputSearch
 from greedw_p2p.scripts.inputs.step_files import describe_files
+from greedw_p2p.scripts.machine.discarded_output import is_checking
 from greedw_p2p.scripts.objects.side_effects import assigned
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Loss, Recipe
+from greedw_p2p.scripts.script_code.own_code import is_own_file
 from greedw_p2p.scripts.script_process.step_output import (
     OPEN_LOG,
-    StepWriteError,
+    is_own_write,
     possible_trackers,
-    refuse_write,
 )
 
 _TRACKERS: Final = (
@@ -40,24 +46,95 @@ _LOGGER_USES: Final = frozenset({"experiment", "log_image", "log_metrics", "log_
 """These tell Lightning's ``logger`` from an attribute with a logger of ``logging``."""
 
 
+class _LastingWriteError(BaseException):
+    """The loss is about to change the file at this path. No handler of the script may hide that."""
+
+
+class WriteGuard:
+    """Stops the loss before it changes a file, other than a temporary one or a cache."""
+
+    def __init__(self) -> None:
+        caches = cache_directories([os.getcwd()]).named
+        self._scratch: Final = [tempfile.gettempdir(), "/dev/shm", *caches]  # noqa: S108
+
+    @contextmanager
+    def refusing(self) -> Generator[None]:
+        """Return the context of a call of the loss; raises ProgramError."""
+        try:
+            with reporting_file_uses(self.check, NATIVE_FUNCTIONS):
+                yield
+        except _LastingWriteError as error:
+            raise _write_error(str(error)) from None
+
+    def check(self, given: str, use: FileUse) -> None:
+        """Raise _LastingWriteError for such a change."""
+        if not is_own_write(given, use):
+            return
+        path = os.path.abspath(given)
+        if is_within(path, os.getcwd()) or not any(is_within(path, one) for one in self._scratch):
+            raise _LastingWriteError(path)
+
+
+@contextmanager
+def refusing_log_records() -> Generator[None]:
+    """Return a context that raises ProgramError at its end if the script has logged to a file."""
+    call_handlers, paths = logging.Logger.callHandlers, list[str]()
+
+    def note_files(logger: logging.Logger, record: logging.LogRecord) -> None:
+        if is_own_file(record.pathname):
+            paths.extend(_log_files(logger, record))
+        call_handlers(logger, record)
+
+    with patches.replace(logging.Logger, "callHandlers", note_files):
+        yield
+    if paths:
+        raise _write_error(paths[0])
+
+
+def _log_files(logger: logging.Logger, record: logging.LogRecord) -> Iterator[str]:
+    for handler in logger.handlers:
+        if isinstance(handler, logging.FileHandler) and record.levelno >= handler.level:
+            yield handler.baseFilename
+    if logger.propagate and logger.parent:
+        yield from _log_files(logger.parent, record)
+
+
+def _write_error(path: str) -> ProgramError:
+    name = os.path.basename(path)  # a member has the file in another directory
+    return ProgramError(f"the loss writes the file {name}", cause=Cause.WROTE_FILE, subject=name)
+
+
 @contextmanager
 def refusing_reports(recipe: Recipe) -> Generator[None]:
-    """Return the context of a script's first checks; raises ProgramError."""
+    """Return the context of a script's first checks, and guard its later ones.
+
+    Raises:
+        ProgramError: the loss reports.
+    """
     if tracker := next(trackers_of(recipe.search), ""):
         raise _refusal(recipe, f"reports to {tracker}")
-    loss = recipe.loss
-    scratch = [tempfile.gettempdir(), "/dev/shm", *cache_directories([os.getcwd()]).named]  # noqa: S108
-    refuse = partial(_refuse_lasting_write, scratch)
+    guard = WriteGuard()
+    first = _guarded(recipe, partial(reporting_file_uses, guard.check, NATIVE_FUNCTIONS))
+    later = _guarded(recipe, lambda: guard.refusing() if is_checking() else nullcontext())
+    vars(recipe).update(later)  # all holders of the frozen recipe need it
+    try:
+        with assigned(recipe, **first):
+            yield
+    except _LastingWriteError as error:
+        raise _refusal(recipe, f"writes {describe_files([str(error)])}") from None
 
-    def watched_loss(batch: Batch, position: BatchPosition) -> Loss | None:
-        with reporting_file_uses(refuse, NATIVE_FUNCTIONS):
+
+def _guarded(
+    recipe: Recipe, guard: Callable[[], AbstractContextManager[None]]
+) -> dict[str, object]:
+    """Return the fields of a recipe that calls its loss in a context."""
+    loss = recipe.loss
+
+    def guarded_loss(batch: Batch, position: BatchPosition) -> Loss | None:
+        with guard():
             return loss(batch, position)
 
-    try:
-        with assigned(recipe, loss=watched_loss):
-            yield
-    except StepWriteError as error:
-        raise _refusal(recipe, f"writes {describe_files([str(error)])}") from None
+    return {"loss": guarded_loss, "loss_guard": guard}
 
 
 def trackers_of(search: InputSearch) -> Iterator[str]:
@@ -70,13 +147,6 @@ def trackers_of(search: InputSearch) -> Iterator[str]:
                 yield "Lightning's logger"
         else:
             yield from (one for one in _TRACKERS if f"{name}.".startswith(f"{one}."))
-
-
-def _refuse_lasting_write(scratch: Sequence[str], given: str, use: FileUse) -> None:
-    """Allow only writes that are in a ``scratch`` directory, and outside the working directory."""
-    path = os.path.abspath(given)
-    if is_within(path, os.getcwd()) or not any(is_within(path, one) for one in scratch):
-        refuse_write(given, use)
 
 
 def _refusal(recipe: Recipe, action: str) -> ProgramError:

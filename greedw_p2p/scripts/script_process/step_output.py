@@ -144,21 +144,26 @@ def private_output(is_of_worker: Callable[[], bool]) -> Generator[None]:
     """
     with (
         discarding_output(is_of_worker),
-        reporting_file_uses(refuse_write, NATIVE_FUNCTIONS, in_forks=True),
+        reporting_file_uses(_refuse_write, NATIVE_FUNCTIONS, in_forks=True),
     ):
         yield
 
 
-def refuse_write(given: str, use: FileUse) -> None:
-    """Raise StepWriteError if the script's own code is about to change a file, except a cache."""
+def _refuse_write(given: str, use: FileUse) -> None:
+    if is_own_write(given, use):
+        raise StepWriteError(os.path.abspath(given))
+
+
+def is_own_write(given: str, use: FileUse) -> bool:
+    """Return whether the script's own code is about to change a file, except a cache."""
     if use not in _WRITING_USES or is_ignored(path := os.path.abspath(given)):
-        return
+        return False
     modules = list(map(module_name, call_stack()))
     # Many readers of libraries open their files for writing too.
     callers = (one for one in modules if one.partition(".")[0] not in _OPENING_PACKAGES)
     if use is FileUse.OPEN_WRITABLE and not is_own_module(next(callers, None)):
-        return
-    if any(map(is_own_module, modules)) and "importlib._bootstrap" not in modules:
-        caches = cache_directories([os.getcwd()]).managed
-        if not any(is_within(os.path.realpath(path), one) for one in caches):
-            raise StepWriteError(path)
+        return False
+    if not any(map(is_own_module, modules)) or "importlib._bootstrap" in modules:
+        return False
+    caches = cache_directories([os.getcwd()]).managed
+    return not any(is_within(os.path.realpath(path), one) for one in caches)

@@ -212,7 +212,7 @@ def _call(
 ) -> tuple[_Call | None, Any]:
     draws, tokens = FixedDraws(recipe.module, recording, rows), recipe.values.count_tokens(batch)
     recipe.seed(0)
-    with collecting() as values, draws.active():
+    with collecting() as values, draws.active(), recipe.loss_guard():
         found: Any = loss(copy_batch(batch), position)
     if found is None:
         return None, None

@@ -13,6 +13,7 @@ import os
 import random
 import signal
 import sys
+import tempfile
 import threading
 import time
 from pathlib import Path
@@ -31,6 +32,7 @@ random.seed(0)
 np.random.seed(0)  # noqa: NPY002
 POINTS = torch.randn(80, 4)
 penalty = 0.0
+SCRATCH = Path(tempfile.gettempdir(), f"composed-{os.getpid()}")
 LATE_READS = sorted(one.removeprefix("read-") for one in FEATURES if one.startswith("read-"))
 if IS_PACED := "paced" in FEATURES:  # a job takes over after step 5, and all machines are equal
     import fixed_measurements
@@ -262,6 +264,10 @@ class ReportingTraining(Training):
         super().__init__(fold)
         self.messages = logging.getLogger("composed")
         self.messages.addHandler(logging.FileHandler(f"../{OUT}.sizes"))
+        self.messages.handlers[0].setLevel(logging.CRITICAL)
+        self.messages.addHandler(logging.StreamHandler())
+        if "late-logging" in FEATURES:
+            logging.getLogger("composed.file").addHandler(logging.FileHandler(f"{OUT}.log"))
 
     def loss(self, batch):
         if self.optimizer.param_groups[0]["lr"] < 0.017:
@@ -271,11 +277,17 @@ class ReportingTraining(Training):
     def report(self, text):
         if "late-print" in FEATURES:
             print(text)
-            self.messages.critical(text)
+            self.messages.error(text)
+        elif "late-logging" in FEATURES:
+            logging.getLogger("composed.file.sizes").error(text)
         elif "late-file" in FEATURES:
-            # Only a temporary file outside the working directory lets a job take over.
-            with open(f"../{OUT}.sizes", "a") as file:
+            with open(f"{OUT}.log", "a") as file:
                 print(text, file=file)
+        elif "late-save" in FEATURES:
+            torch.save(text, os.path.abspath(f"{OUT}.log"))
+        elif "late-temporary" in FEATURES:
+            SCRATCH.write_text(text)
+            SCRATCH.unlink()
 
 
 class TrackedTraining(ReportingTraining):
@@ -292,7 +304,8 @@ class TrackedTraining(ReportingTraining):
 def training_class():
     if "late-tracker" in FEATURES:
         return TrackedTraining
-    return ReportingTraining if FEATURES & {"late-print", "late-file"} else Training
+    reports = FEATURES & {"late-print", "late-logging", "late-file", "late-save", "late-temporary"}
+    return ReportingTraining if reports else Training
 
 
 def pause(step):

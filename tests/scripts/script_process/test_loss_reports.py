@@ -128,6 +128,22 @@ def test_script_whose_loss_reports_stays_alone_with_pythons_log(
     assert action in warning
 
 
+@pytest.mark.boundary(cases=1)
+@pytest.mark.parametrize("step", range(1, 16))
+def test_write_of_any_later_step_is_in_the_log_once(run, step):
+    """The steps include those of the hand-over and of the checks by outcome."""
+    path = "'log' + os.environ.get('GREEDW_MEMBER', '')"  # a fork's writes are not private
+    statement = f"if self.global_step == {step}: open({path}, 'a').write(f'{{len(batch)}} ')"
+    expected, _, _ = run("lightning", statement, "", has_jobs=False)
+
+    found, _, jobs = run("lightning", statement, "", has_jobs=True, own_steps=3)
+
+    assert found.split()[:-1] == expected.split()[:-1] == ["8"]
+    assert float(found.split()[-1]) == pytest.approx(float(expected.split()[-1]), abs=1e-6)
+    if 4 < step < 12:  # the first checks try the last epoch
+        assert max(jobs[0]) == step
+
+
 @pytest.mark.parametrize(
     ("statement", "set_up"),
     [

@@ -359,6 +359,7 @@ class ScriptSubmission:
             start_file,
             self._earlier.generator_states,
             order=snapshot.order,
+            discards_writes=not record.prefers_own_steps,
         )
         return PackedProgram(
             bundle,
