@@ -1,5 +1,6 @@
 """A loss that writes a log gives the log of python. Forks stand in for most members."""
 
+import re
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -7,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]'")
 
-from tests.scripts.conftest import WAIT_S, Reference
+from tests.scripts.conftest import WAIT_S, Reference, newest_job
 from tests.scripts.forked_jobs import printed_in_fork
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -74,6 +75,12 @@ LIBRARY_CACHE = f"""{OUTSIDE}
 cache = Path("../kernels").resolve()
 cache.mkdir(exist_ok=True)
 os.environ["NUMBA_CACHE_DIR"] = str(cache)
+"""
+COMPILED = """
+import fixed_measurements
+fixed_measurements.fix_speeds()
+fixed_measurements.fix_hand_over()
+model.compile()
 """
 CACHE = """
 class Cached(torch.utils.data.Dataset):
@@ -185,3 +192,16 @@ def test_whole_command_on_real_daemons_leaves_pythons_log(greedw, pair, package,
 
     assert (done.code, done.err.count("warning: ")) == (0, 1), done.err
     assert (Path("log").read_text(), expected.count("\n")) == (expected, 16)
+
+
+@pytest.mark.usefixtures("project")
+def test_files_of_the_compiler_do_not_end_a_job(greedw, pair):
+    parts = {"statement": "pass", "set_up": COMPILED}
+    Path("script.py").write_text(SCRIPT.format(**parts, training=TRAININGS[LOOP]))
+    words = "--state-dir", pair.first.state_dir, "--env", "OWN_STEPS=5", "script.py"
+
+    done = greedw("run", *words, limit_s=WAIT_S)
+
+    assert (done.code, "warning: " in done.err) == (0, False), done.err
+    assert re.search(r"Samples.* b [1-9]\d* %", done.err), done.err
+    assert newest_job(pair.first)["state"] == "finished"
