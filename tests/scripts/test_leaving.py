@@ -52,9 +52,9 @@ def inject(owner, name, number, error=ZeroDivisionError):
 def store_checkpoints(steps, damaged):
     train = forked_jobs.train
 
-    def train_and_store(recipe):
+    def train_and_store(recipe, **options):
         ScriptSettings.keeps = lambda *_: True
-        return train(recipe)
+        return train(recipe, **options)
 
     class State(forked_jobs.ForkedState):
         def __init__(self, recipe, job, step, *, waits=True):

@@ -17,7 +17,7 @@ from greedw_p2p.scripts.inputs.metric_watch import MetricUse, watching_metrics
 from greedw_p2p.scripts.inputs.unread_variables import WatchedVariables, key_of
 from greedw_p2p.scripts.recipes.recipe import Recipe
 from greedw_p2p.scripts.script_code.own_code import is_own_module
-from greedw_p2p.scripts.script_process.loss_reports import WriteGuard, refusing_log_records
+from greedw_p2p.scripts.script_process.loss_reports import LossFileGuard, refusing_log_records
 
 
 class MemberGuard:
@@ -25,7 +25,7 @@ class MemberGuard:
 
     def __init__(self, recipe: Recipe, *, discards_writes: bool) -> None:
         self._recipe: Final = recipe
-        self._files: Final = None if discards_writes else WriteGuard()
+        self._files: Final = None if discards_writes else LossFileGuard()
         self._variables: Final = recipe.own_variables()
         # An evaluation may need a number that follows the step, such as a temperature.
         watched = {one.path for one in step_dependent(recipe)}

@@ -50,7 +50,7 @@ class _LastingWriteError(BaseException):
     """The loss is about to change the file at this path. No handler of the script may hide that."""
 
 
-class WriteGuard:
+class LossFileGuard:
     """Stops the loss before it changes a file, other than a temporary one or a cache."""
 
     def __init__(self) -> None:
@@ -113,7 +113,7 @@ def refusing_reports(recipe: Recipe) -> Generator[None]:
     """
     if tracker := next(trackers_of(recipe.search), ""):
         raise _refusal(recipe, f"reports to {tracker}")
-    guard = WriteGuard()
+    guard = LossFileGuard()
     first = _guarded(recipe, partial(reporting_file_uses, guard.check, NATIVE_FUNCTIONS))
     later = _guarded(recipe, lambda: guard.refusing() if is_checking() else nullcontext())
     vars(recipe).update(later)  # all holders of the frozen recipe need it
