@@ -148,6 +148,7 @@ def test_file_of_later_steps_has_pythons_content(start_greedw, pair, framework, 
     run.assert_pythons_result()
     assert read(Path("out.log")) == read(Path("alone.log"))
     assert "the script has written out.log inside its step" in run.output
+    assert "write the file in a callback" in run.output
     run.assert_both_have_computed()
 
 

@@ -112,8 +112,8 @@ def _with_remedy(text: str, change: Divergence) -> str:
 
 def _remedy_of(change: Divergence) -> str:  # noqa: PLR0911
     """Return the remedy, or "" if the change's own text has one or none is known."""
-    if _OWN_REMEDY.search(change.text):
-        return ""
+    if change.remedy or _OWN_REMEDY.search(change.text):
+        return change.remedy
     if change.text.startswith(f"used {GRADIENTS}"):
         return _GRADIENTS_REMEDY
     if change == NOT_FINITE:

@@ -22,6 +22,9 @@ class Divergence(NamedTuple):
     read_names: tuple[str, ...] = ()
     """The variables that a step has begun to read, which a further job must compare."""
 
+    remedy: str = ""
+    """Replaces the general remedy for this kind of divergence."""
+
     @staticmethod
     def unverified(reason: str) -> "Divergence":
         """Return the lasting divergence for such a reason."""
@@ -72,6 +75,8 @@ def divergence_of(error: GreedwError) -> Divergence | None:  # noqa: PLR0911
         case Cause.UNFROZE_PARAMETER:
             return Divergence(f"unfrozen {error.subject} inside its step")
         case Cause.WROTE_FILE:
-            return Divergence(f"written {error.subject} inside its step", is_lasting=True)
+            text = f"written {error.subject} inside its step"
+            remedy = "To use the other machines, write the file in a callback or in the loop's body"
+            return Divergence(text, is_lasting=True, remedy=remedy)
         case _:
             return None
