@@ -26,7 +26,7 @@ from greedw_daemon.store.packs import manifest_in, with_packs
 from greedw_daemon.store.project_copies import ProjectCopy
 from greedw_daemon.store.split_packs import CONTENTS
 from greedw_daemon.store.working_copy import remove_working_copy
-from greedw_daemon.system.file_systems import sync_file_system
+from greedw_daemon.system.file_systems import sync_file_system, write_before_sync
 from greedw_daemon.system.log_setup import get_logger
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, RECORDS_BYTES, missing_bytes, publish_limit
 from greedw_p2p.errors import NO_ROOM, NO_ROOM_HINT, Cause, DataSetError, StateDirError
@@ -180,7 +180,7 @@ class LocalStore:
                 path.touch(0o600)
             with path.open("r+b") as file:
                 file.seek(start)
-                file.write(part)
+                write_before_sync(file, part)
 
     def sync(self, entries: Iterable[Entry]) -> None:
         """Make the files that ``write`` has stored in some entries survive a power failure."""

@@ -6,9 +6,10 @@ import os
 from collections.abc import Callable, Collection
 from enum import Enum, auto
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from greedw_daemon.system.proc_files import boot_id
+from greedw_p2p.limits import KIB
 
 
 class ChangeTimes(Enum):
@@ -23,6 +24,9 @@ class ChangeTimes(Enum):
 
 
 _SINGLE_SYNCS_MAX: Final = 64
+_WRITE_BACK_BYTES_MIN: Final = 64 * KIB
+"""Smaller files reach the disk sooner in one sync, which merges their writes."""
+
 _CHANGE_TIMES: Final = {
     0xEF53: ChangeTimes.CURRENT,  # ext2, ext3 and ext4
     0x58465342: ChangeTimes.CURRENT,  # XFS
@@ -75,6 +79,15 @@ def read_unnoticed(path: bytes, offset: int, nbytes: int) -> bytes:
     if len(content) < nbytes:
         raise OSError(errno.ENODATA, "it has become shorter", path)
     return content
+
+
+def write_before_sync(file: BinaryIO, part: bytes | memoryview) -> None:
+    """Write to a file and start its write-back, which shortens a later sync; raises OSError."""
+    file.write(part)
+    if len(part) >= _WRITE_BACK_BYTES_MIN:
+        file.flush()
+        # Linux starts to write dirty pages at this advice, and drops only clean ones.
+        os.posix_fadvise(file.fileno(), file.tell() - len(part), len(part), os.POSIX_FADV_DONTNEED)
 
 
 def sync_file_system(descriptor: int) -> None:

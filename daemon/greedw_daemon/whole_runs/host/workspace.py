@@ -29,7 +29,7 @@ from greedw_daemon.store.project_copies import (
     scan,
     version_of,
 )
-from greedw_daemon.system.file_systems import sync_paths
+from greedw_daemon.system.file_systems import sync_paths, write_before_sync
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.host.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.host.inheritance import inherit
@@ -287,7 +287,7 @@ class Workspace:
                 except OSError:
                     return False
                 found.update(part)
-                file.write(part)
+                write_before_sync(file, part)
                 self._count(len(part))
             if found.digest()[:DIGEST_BYTES] != content.digest:
                 return False
