@@ -124,7 +124,7 @@ class Pair:
         )
         self.files = SentFiles.of(state_dir, self.run)
         self.files.view.mkdir(parents=True)
-        hosted = HostedFiles.of(state_dir, order.attempt)
+        self.hosted = hosted = HostedFiles.of(state_dir, order.attempt)
         hosted.path.mkdir(parents=True)
         self.project = Path(os.fsdecode(hosted.project_copy(PROJECT).root + PROJECT))
         self.write({"data/input": "submitted"})
@@ -649,3 +649,34 @@ def test_disk_without_links_gets_a_file_that_names_the_view(tmp_path, monkeypatc
     with pytest.raises(PermissionError):
         StagingArea(str(tmp_path), "run", None).link(Path("/state/view"))
     assert (tmp_path / "greedw-runs/run.txt").read_text().endswith(" /state/view\n")
+
+
+def test_the_files_of_a_command_that_ends_at_once_are_not_scanned(pair, monkeypatch):
+    monkeypatch.setattr(live_offers, "PASS_INTERVAL_S", 0)
+    pair.write({"train.log": "done\n"})
+    pair.hosted.collecting.touch()
+    monkeypatch.setattr(pair.link, "offer", lambda *_: pytest.fail("a file has been offered"))
+    pair.call(asyncio.wait_for(live_offers._offer_files(pair.run.order, pair.context), 10))
+
+
+def test_a_longer_commands_files_are_offered_until_its_results_are_listed(pair, monkeypatch):
+    monkeypatch.setattr(live_offers, "PASS_INTERVAL_S", 0)
+    monkeypatch.setattr(live_offers, "_PAUSE_FACTOR", 0)
+    has_offer, offer = asyncio.Event(), pair.link.offer
+    monkeypatch.setattr(pair.link, "offer", lambda *parts: (offer(*parts), has_offer.set()))
+
+    async def wait_for_offer(name):
+        pair.write({name: "step 1\n"})
+        key = file_key(*served_as(pair.run.order, log_name(PROJECT + b"/" + name.encode())))
+        while key not in pair.link.offers:
+            has_offer.clear()
+            await has_offer.wait()
+
+    async def run():
+        async with asyncio.timeout(10), live_offers.offering_files(pair.run.order, pair.context):
+            await wait_for_offer("first.log")
+            pair.hosted.collecting.touch()
+            await wait_for_offer("last.log")
+
+    pair.call(run())
+    assert not pair.link.offers

@@ -193,6 +193,9 @@ class HostedFiles:
         """Marks an attempt that has no command."""
 
         self.unfinished: Final = path / "unfinished"
+        self.collecting: Final = path / "collecting"
+        """Marks an attempt whose command has ended. A full disk may lack it."""
+
         self.collected: Final = path / "collected"
         self.script_record: Final = path / "script"
         """The ``RunRecord`` with which a shared training's script would start."""

@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -167,6 +167,8 @@ class _AttemptSupervisor:
         """List the results, and store the outcome; raises OSError and StateDirError."""
         files = self._files
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        with suppress(OSError):
+            files.collecting.touch()
         self._space.release_for_list()
         collector = ResultCollector(files, self._command, self._project)
         if not files.collected.exists():

@@ -350,6 +350,7 @@ class Series:
 
         while not self._survives(record, 50) and not files.outcome.exists():
             run.is_success = False
+        assert files.collecting.exists()
         assert not self._copy.is_in_use
         self._ended.append(run)
         if not self._draws(0.25):

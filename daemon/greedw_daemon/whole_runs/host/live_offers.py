@@ -9,7 +9,7 @@ import os
 import threading
 import time
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -177,18 +177,24 @@ async def offering_files(order: RunOrder, context: WholeRunContext) -> AsyncGene
 
 async def _offer_files(order: RunOrder, context: WholeRunContext) -> None:
     files = HostedFiles.of(context.state_dir, order.attempt)
-    offers, pause_s = None, PASS_INTERVAL_S
-    try:
+    scan = await _wait_for_start(order, files)
+    # A short command needs no copy, and a pass would slow the listing of its results.
+    await asyncio.sleep(PASS_INTERVAL_S)
+    if files.collecting.exists():
+        return
+    with closing(LiveOffers(order, context, scan)) as offers:
+        pause_s = PASS_INTERVAL_S
         while True:
-            await asyncio.sleep(pause_s)
-            # The command may not have started, and a checkpoint may be too deep for os.walk.
+            # A checkpoint may be too deep for os.walk.
             with suppress(OSError, GreedwError, RecursionError):
-                if offers is None:
-                    command = await asyncio.to_thread(
-                        read_command, files.state_dir, order.submission
-                    )
-                    offers = LiveOffers(order, context, LiveScan(files, command))
                 pause_s = await offers.renew()
-    finally:
-        if offers is not None:
-            offers.close()
+            await asyncio.sleep(pause_s)
+
+
+async def _wait_for_start(order: RunOrder, files: HostedFiles) -> LiveScan:
+    """Return an attempt's scan once its project has been copied."""
+    while True:
+        await asyncio.sleep(PASS_INTERVAL_S)
+        with suppress(OSError, GreedwError):
+            command = await asyncio.to_thread(read_command, files.state_dir, order.submission)
+            return LiveScan(files, command)
