@@ -10,10 +10,12 @@ import os
 import random
 import runpy
 import shutil
+import sys
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
+from unittest import mock
 
 import pytest
 
@@ -21,14 +23,17 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 import torch
 
-from greedw_p2p.compute.analysis import regrouping, sample_scan
+from greedw_p2p.compute.analysis import regrouping, sample_scan, splitting
 from greedw_p2p.description.passes.costs import PassCosts, PlannedShare
 from tests.compute.programs.rounds import Rounds, examine_program
 from tests.scripts.forked_jobs import in_fork
 from tests.support.scripts.submission import submit
 
 SCRIPT = Path(__file__).with_name("label_samples") / "drawn_loss.py"
-DRAWN = runpy.run_path(str(SCRIPT))
+PARTS = SCRIPT.with_name("composed_loss.py")
+with mock.patch.object(sys, "path", [str(SCRIPT.parent), *sys.path]):
+    DRAWN = runpy.run_path(str(SCRIPT))
+COMPOSED = sys.modules.pop(PARTS.stem)  # each script imports its own copy
 KINDS = 4 * len(DRAWN["HARMLESS"]) + sum(map(len, DRAWN["TRAPS"].values()))
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
@@ -44,7 +49,7 @@ class Outcome(NamedTuple):
 
 def own_gradient(case, model, batches):
     """Return the gradient of a plain loop over a step's batches."""
-    losses = [DRAWN["loss_of"](case.kind, model, batch) for batch in batches]
+    losses = [DRAWN["loss_of"](case, model, batch) for batch in batches]
     if case.kind == "tokens":
         loss = sum(total for total, _ in losses) / sum(count for _, count in losses)
     else:
@@ -99,6 +104,8 @@ def compare(path, options, seed):
     if draw.random() < 0.7:  # the data stands for a set that is too large to be scanned
         sample_scan._FIRST_SAMPLES = sample_scan._POSITIONS_MAX = 40
         sample_scan._BATCHES_MIN = 2
+    if case.parts:  # the comparisons end before the rare samples
+        splitting._SAMPLES_TARGET = 16
     spec, _ = examine_program(path, steps=options["steps"], batch=options["batch"])
     rounds = DrawnRounds(spec, draw)
     trained = rounds.program._recipe.model
@@ -123,18 +130,25 @@ def outcome_of(directory, seed):
     importlib.import_module("torch._dynamo")  # each fork's optimizer would import it
     directory.mkdir()
     shutil.copy(SCRIPT, directory)
+    shutil.copy(PARTS, directory)
     path = directory / ".script"
     request = in_fork(partial(submit, path, SCRIPT.name, [str(seed)]))
     return in_fork(partial(compare, path, request, seed))
 
 
-def check(call, tmp_path, seeds):
+def outcomes_of(call, tmp_path, seeds):
     outcomes = [call(outcome_of, tmp_path / str(seed), seed) for seed in seeds]
 
     assert not [one for one in outcomes if not one.difference < 2e-4]
     # Only a batch that no machine can know to be padded fails its step, before any update.
     faults = [one for one in outcomes if one.fault]
     assert all(one.case.has_equal_start and "is padded" in one.fault for one in faults), faults
+    return outcomes
+
+
+def check(call, tmp_path, seeds):
+    outcomes = outcomes_of(call, tmp_path, seeds)
+
     assert all(one.is_split for one in outcomes if one.case.kind in DRAWN["HARMLESS"]), outcomes
     assert 3 * sum(one.is_regrouped for one in outcomes) >= len(outcomes)
 
@@ -147,3 +161,17 @@ def test_some_drawn_trainings_have_the_gradients_of_their_own_batches(call, tmp_
 @pytest.mark.timeout(3600)
 def test_drawn_trainings_of_each_kind_have_the_gradients_of_their_own_batches(call, tmp_path):
     check(call, tmp_path, range(8, 8 + int(os.environ.get("DRAWN_LOSSES", 3 * KINDS))))
+
+
+@pytest.mark.timeout(3600)
+def test_composed_losses_have_the_gradient_of_python_or_stay_whole(call, tmp_path):
+    first = DRAWN["FIRST_COMPOSED_SEED"]
+    count = int(os.environ.get("DRAWN_LOSSES", 4 * len(COMPOSED.COUPLINGS)))
+
+    outcomes = outcomes_of(call, tmp_path, range(first, first + count))
+
+    for one in outcomes:
+        if one.case.batch > 1:
+            assert one.is_split == COMPOSED.is_independent(one.case.parts), one
+    split = [one.is_split if one.case.batch > 1 else one.is_regrouped for one in outcomes]
+    assert 3 * sum(split) >= len(outcomes)

@@ -21,7 +21,6 @@ from greedw_p2p.compute.program_errors import (
     is_out_of_memory,
 )
 from greedw_p2p.compute.programs.admitted_program import AdmittedProgram
-from greedw_p2p.compute.programs.batch_fields import FieldPath
 from greedw_p2p.compute.programs.batches import BatchSlice, SlicingError
 from greedw_p2p.compute.programs.factor_layout import compressed_sizes
 from greedw_p2p.compute.programs.flat_layout import FlatLayout
@@ -198,7 +197,6 @@ def check_splitting(
             own = _analyze(program, backend, observer, seed, program.batch_size, findings.slicing)
             is_exact = own.kind is findings.loss and not (own.obstacle or own.uncertainty)
             is_exact &= own.samples_min <= findings.part_samples
-            is_exact &= not (findings.joined_samples and own.reads_values)
     if is_exact and findings.has_flexible_micro_batch:
         read = partial(_read_batch, program, backend, seed)
         is_exact = regrouping.is_exact(program, backend, read, findings)
@@ -320,21 +318,18 @@ def _analyze(
     slicing: BatchSlicing | None,
 ) -> SplitAnalysis:
     group, structure = range(0), LossStructure()
-    has_varied: dict[FieldPath, bool] = {}
+    is_traceable = not program.obstacle and not isinstance(backend, NumpyBackend)
     last = ObservedGroup(group, LossCall(0))
 
     def observe(positions: range, call: LossCall) -> Observation:
         nonlocal group, last
         if call.part is None or slicing is None:
             group = positions
-        content = own = _read_batch(program, backend, seed, group)
+        content = _read_batch(program, backend, seed, group)
         if slicing is not None:
             content = BatchSlice(content, len(group), call.part or range(len(group)), slicing)
-        is_traceable = not program.obstacle and not isinstance(backend, NumpyBackend)
         if is_traceable and call.part is None and call.term is None:
             structure.samples, content = len(positions), TracedBatch(content, structure)
-            for path, varies in plain_values.varied_fields(own, len(group)).items():
-                has_varied[path] = has_varied.get(path, False) or varies
             last = ObservedGroup(positions, call)
         found = observer(content, len(positions), call)
         if last.positions and replace(call, part=None) == last.call:
@@ -365,35 +360,22 @@ def _analyze(
             analysis, obstacle=obstacle, uncertainty=uncertainty, samples_min=samples_min
         )
 
-    def uses_equal_fields() -> bool:
-        paths = [path for path, varies in has_varied.items() if not varies]
-        content = _read_batch(program, backend, seed, group) if paths else None
-        return plain_values.uses_fields(observer, content, len(group), paths)
+    def plain_obstacle() -> str:
+        content = _read_batch(program, backend, seed, last.positions)
+        paths = plain_values.sample_fields(content)
+        is_used = plain_values.uses_fields(observer, content, len(last.positions), paths)
+        return "the loss uses a field of the batch that is not a tensor" if is_used else ""
 
-    if analysis is not None and not analysis.obstacle:
-        analysis = replace(
-            analysis,
-            obstacle=_traced_obstacle(structure, uses_equal_fields),
-            reads_values=structure.reads_values,
-            last_group=last,
-        )
+    # With an uncertain result, batches stay whole anyway, and its reason is the true one.
+    if is_traceable and analysis is not None and not analysis.uncertainty:
+        obstacle = structure.obstacle(analysis.kind) or analysis.obstacle or plain_obstacle()
+        analysis = replace(analysis, obstacle=obstacle, last_group=last)
     is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
         obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"
         analysis = replace(analysis, kind=LossKind.WEIGHTED, obstacle=obstacle)
     uncertainty = "loss() failed or was not finite on the samples that were tried"
     return analysis or SplitAnalysis(backend.declared_kind, uncertainty=uncertainty)
-
-
-def _traced_obstacle(structure: LossStructure, uses_equal_fields: Callable[[], bool]) -> str:
-    """Return why later samples may show a dependence that the compared ones have not, or ""."""
-    if structure.depends_on_batch:
-        return "the loss depends on a count over the whole batch, as a masked mean does"
-    if structure.uses_some_rows:
-        return "the loss uses a value of one sample, such as the first, for the whole batch"
-    if not all(structure.has_varied.values()) or uses_equal_fields():
-        return "the loss reads a field of the batch that is equal in all samples that were tried"
-    return ""
 
 
 def _allows_any_size(splitting: SplitAnalysis, backend: ModelBackend) -> bool:

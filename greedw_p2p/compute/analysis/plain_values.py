@@ -7,10 +7,10 @@ never touched.
 import copy
 import sys
 from collections.abc import Collection
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from greedw_p2p.compute.program_errors import ProgramError
-from greedw_p2p.compute.programs.batch_fields import FieldPath, fields_of, is_array, is_plain_list
+from greedw_p2p.compute.programs.batch_fields import FieldPath, fields_of, is_plain_list
 from greedw_p2p.compute.programs.batches import mapping_like
 from greedw_p2p.compute.programs.model_backend import Observer
 from greedw_p2p.compute.programs.observations import LossCall
@@ -22,8 +22,12 @@ from greedw_p2p.compute.programs.value_uses import ValueUse, use_of
 class _Hidden:
     """Stands for a value. ``uses`` also has the uses whose exception the loss has caught."""
 
-    def __init__(self) -> None:
+    def __init__(self, samples: int) -> None:
+        self._samples: Final = samples
         self.uses = 0
+
+    def __len__(self) -> int:
+        return self._samples
 
     def _fail(self, *_: object) -> NoReturn:
         self.uses += 1
@@ -41,16 +45,15 @@ def plain_fields(batch: Batch) -> set[FieldPath]:
     return {path for path, one in fields if _is_plain(one)}
 
 
-def varied_fields(batch: Batch, samples: int) -> dict[FieldPath, bool]:
-    """Return, for each plain field with one value per sample, whether those values differ."""
-    fields, found = fields_of(batch), dict[FieldPath, bool]()
-    for path in plain_fields(batch):
-        field = fields[path]
-        if (is_plain_list(field) or (is_array(field) and field.ndim == 1)) and len(
-            field
-        ) == samples:
-            found[path] = any(one != field[0] for one in field)
-    return found
+def sample_fields(batch: Batch) -> set[FieldPath]:
+    """Return the plain fields that may have a value for each sample, and not one for the batch."""
+    fields = fields_of(batch)
+
+    def is_single(path: FieldPath) -> bool:
+        is_listed = any(isinstance(key, int) for key in path[:-1])
+        return isinstance(fields[path], str | int | float) and not is_listed
+
+    return {path for path in plain_fields(batch) if not is_single(path)}
 
 
 def uses_fields(
@@ -59,7 +62,7 @@ def uses_fields(
     """Return whether the loss may use some plain fields of a batch."""
     if not paths:
         return False
-    hidden = _Hidden()
+    hidden = _Hidden(samples)
     try:
         observer(_hiding(batch, (), paths, hidden), samples, LossCall(0, is_forward_only=True))
     except ProgramError:

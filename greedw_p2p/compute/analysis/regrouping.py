@@ -2,9 +2,10 @@
 
 Samples cannot prove that a loss ignores their grouping, so its operations decide first:
 
-1. A loss that reads a batch's values in Python keeps each pass within one batch.
+1. The loss must be proved on each tested pass (``loss_trace.py``). If it uses a name or a number of
+   its batch, each pass stays within one batch.
 2. A loss with a branch on the padded length keeps the script's padding (``padding_trace.py``). So
-   does a mean over tokens that the job does not weight, and a read by unreviewed library code.
+   does a mean over tokens that the job does not weight.
 
 Tests are the last check. ``splitting.py`` compares neighboring samples, whose sizes may be alike.
 Each test here compares one pass over unlike samples with two separate passes:
@@ -117,9 +118,7 @@ def is_exact(
     if not (positions := _small_group(samples, 2)):
         return bool(samples)
     tests = _Tests(backend, read, findings.loss)
-    if not tests.is_exact([one for one in positions for _ in range(findings.part_samples)]):
-        return False
-    return findings.regrouping is not Regrouping.ACROSS_BATCHES or not tests.structure.reads_values
+    return tests.is_exact([one for one in positions for _ in range(findings.part_samples)])
 
 
 def _joined_samples(
@@ -129,7 +128,7 @@ def _joined_samples(
     group = splitting.last_group
     if group is None or group.headroom < HEADROOM_MIN:
         return 0
-    if splitting.reads_values or backend.compiled_graphs():
+    if backend.compiled_graphs():
         return 0
     parts = group.positions, group.positions[: len(group.positions) // 2]
     positions = [*parts[0], *parts[1]]
@@ -144,7 +143,7 @@ def _joined_samples(
     tests = _Tests(backend, read_joined, splitting.kind, has_padding=False)
     tests.adopt(group)
     is_exact = tests.is_exact(positions, middle=len(parts[0]))
-    return len(positions) if is_exact and not tests.reads_values(parts[1]) else 0
+    return len(positions) if is_exact and not tests.uses_plain_fields(parts[1]) else 0
 
 
 class _Tests:
@@ -201,13 +200,10 @@ class _Tests:
                 return False
         if not is_equal or structure.depends_on_padding:
             return False
-        is_unsafe = structure.depends_on_batch or structure.uses_some_rows
-        return is_joined or not (is_unsafe or structure.has_library_read)
+        return is_joined or not structure.obstacle(self._kind)
 
-    def reads_values(self, positions: Sequence[int]) -> bool:
-        """Return whether the loss can tell the script's batches apart by their values."""
-        if self.structure.reads_values:
-            return True
+    def uses_plain_fields(self, positions: Sequence[int]) -> bool:
+        """Return whether the loss can tell the script's batches apart by a value in Python."""
         batch = self._read(positions)
         if not (paths := plain_fields(batch)):
             return False
@@ -280,7 +276,7 @@ class _Analysis:
             return None
         if (shapes := self._tested_shapes(untested)) is None:
             return None
-        if is_mixed and self._tests.reads_values(small[-2:]):
+        if is_mixed and self._tests.uses_plain_fields(small[-2:]):
             return (
                 None if self._batch == 1 else RegroupingAnalysis(Regrouping.WITHIN_BATCHES, shapes)
             )

@@ -1,5 +1,7 @@
 """Tests whether micro-batches give the same training step as the whole batch.
 
+This is the second check. The first is the proof of ``loss_trace.py``, which sees the same passes.
+
 The loss is computed for a group of samples and for its two halves, with dropout and other random
 draws held fixed. For a mean over samples, the group's loss and gradient equal the mean over the
 halves. For a sum, they equal the sum over the halves. Anything else, such as in-batch negatives,
@@ -163,15 +165,7 @@ def analyze_splitting(
     second = _classify_second_value(program, observe, groups) if is_count and is_sum else None
     is_weighted = second in {_SecondValueKind.WEIGHT, _SecondValueKind.WEIGHT_BY_MODEL}
     obstacle = ""
-    weighs_classes = slicing and slicing.labels and slicing.labels.has_class_weights
-    # Class weights are recognized directly, because the samples may lack a rare class.
-    if (
-        kind is LossKind.MEAN
-        and not weighs_classes
-        and any(g.whole.has_class_weights for g in groups)
-    ):
-        obstacle = "a mean with class weights is divided by the weights of the whole batch"
-    elif kind is None:
+    if kind is None:
         obstacle = "the loss of a batch is neither the mean nor the sum of the losses of its halves"
     elif written := next(
         (group.unsplittable_write for group in groups if group.unsplittable_write), ""
@@ -220,7 +214,7 @@ def is_divisible(
     group = next(filter(None, groups), None)
     if group is None or not group.has_gradient or group.unsplittable_write:
         return False
-    if group.whole.has_batch_norm or group.whole.has_class_weights:
+    if group.whole.has_batch_norm:
         return False
     if kind is LossKind.WEIGHTED:
         kind = LossKind.SUM

@@ -1,7 +1,7 @@
 """The calls with which the analysis observes a program's loss, and their results."""
 
 import math
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +38,16 @@ class LossCall:
     term: Hashable | None = None
 
 
+class Evidence(NamedTuple):
+    """A place in a loss at which a trace may be inconclusive.
+
+    A mask that selects under two samples, for example, cannot show whether their rows stay apart.
+    """
+
+    place: str
+    is_conclusive: bool
+
+
 class LossStructure:
     """The findings on the operations of a loss, which ``loss_trace.py`` adds for each group."""
 
@@ -45,39 +55,39 @@ class LossStructure:
         self.samples = 0
         """The size of the group that is being traced."""
 
-        self.has_other_count = False
-        """Whether the loss depends on a count over the batch by which parts are not weighted."""
+        self.has_label_mean = False
+        """Whether a cross-entropy is a mean over labels that the job does not count."""
 
-        self.has_several_terms = False
-        self.has_uneven_labels = False
-        self.uses_some_rows = False
-        """Whether the loss uses the values of some samples in place of all."""
-
-        self.reads_values = False
-        """Whether code that can affect the loss has combined or read the batch's values."""
-
-        self.has_library_read = False
-        """Whether such a read is in library code that has not been reviewed."""
-
-        self.has_varied: Final[dict[Hashable, bool]] = {}
-        """For each place of such a read, whether the samples have ever differed in its values."""
+        self._obstacle = ""
+        self._is_proved: Final = {"in any pass": False}
+        """For each place with evidence, whether a conclusive trace has passed it."""
 
         self.reads_positions = False
         self.sizes: Final[dict[Hashable, set[frozenset[Hashable]]]] = {}
         """For each place that branches on sizes, those of each call (``padding_trace.py``)."""
 
+    def add(self, obstacle: str, evidence: Collection[Evidence]) -> None:
+        """Add the result of a trace. Its ``obstacle`` counts only if it is conclusive."""
+        is_conclusive = all(one.is_conclusive for one in evidence)
+        for place in ("in any pass", *sorted(one.place for one in evidence)):
+            self._is_proved[place] = self._is_proved.get(place, False) or is_conclusive
+        self._obstacle = self._obstacle or (obstacle if is_conclusive else "")
+
+    def obstacle(self, kind: LossKind) -> str:
+        """Return why the traces do not prove that the parts of a batch add up, or ""."""
+        if self._obstacle:
+            return self._obstacle
+        if places := [place for place, is_proved in self._is_proved.items() if not is_proved]:
+            return f"the tested samples do not show that the loss keeps them apart {places[-1]}"
+        # Only a mean is corrected for later samples with an ignored label (``unlabeled.py``).
+        if self.has_label_mean and kind is not LossKind.MEAN:
+            return "the loss scales a mean over labels, where it could take their sum"
+        return ""
+
     @property
     def depends_on_padding(self) -> bool:
         """Whether the loss may take another branch at a padded length that was not traced."""
         return self.reads_positions or any(len(calls) > 1 for calls in self.sizes.values())
-
-    @property
-    def depends_on_batch(self) -> bool:
-        """Whether later samples may show a dependence that the traced ones have not shown.
-
-        If all samples had equally many labels, any term has passed as a mean over labels.
-        """
-        return self.has_other_count or (self.has_several_terms and not self.has_uneven_labels)
 
 
 class TracedBatch(NamedTuple):
@@ -109,7 +119,6 @@ class Observation:
     )
     tolerance: float = 1e-3
     has_batch_norm: bool = False
-    has_class_weights: bool = False
     has_extra_values: bool = False
     second_has_gradient: bool = False
     has_half_precision: bool = False
@@ -155,9 +164,6 @@ class SplitAnalysis:
     slicing: BatchSlicing | None = None
     samples_min: int = 1
     """The size of the smallest parts that have given the result of their group."""
-
-    reads_values: bool = False
-    """``LossStructure.reads_values`` for all groups."""
 
     last_group: ObservedGroup | None = field(default=None, compare=False, repr=False)
 

@@ -36,26 +36,34 @@ class ValueUse(IntEnum):
     REPORTED = 0
     """It reaches only logs and errors."""
 
-    RETURNED = 1
-    OTHER = 2
-    COMPARED = 3
-    """The result of a comparison with it reaches more than logs and errors."""
+    FURTHER_RESULT = 1
+    """The function returns it after its first result, as a loss returns a weight or a metric."""
+
+    RETURNED = 2
+    OTHER = 3
+    TESTED = 4
+    """A comparison or a condition with it reaches more than logs and errors."""
 
 
-def use_of(frame: FrameType) -> ValueUse:
-    """Return the use of the value that a frame's current instruction computes."""
+def use_of(frame: FrameType, *, is_further_result: bool = False) -> ValueUse:
+    """Return the use of the value that a frame's current instruction computes.
+
+    With ``is_further_result``, that is a call, and its first result does not count.
+    """
     positions = islice(frame.f_code.co_positions(), frame.f_lasti // 2, None)
     line, last_line, column, last_column = next(positions)
     if line is None or last_line is None or column is None or last_column is None:
         return ValueUse.OTHER
-    return _use_at(frame.f_code.co_filename, (line, column), (last_line, last_column))
+    span = (line, column), (last_line, last_column)
+    return _use_at(frame.f_code.co_filename, *span, is_further_result=is_further_result)
 
 
 @lru_cache(maxsize=1024)
-def _use_at(path: str, start: _Position, end: _Position) -> ValueUse:
+def _use_at(path: str, start: _Position, end: _Position, *, is_further_result: bool) -> ValueUse:
     source = _parsed(path)
-    node = source.node_around(start, end)
-    return ValueUse.OTHER if node is None else source.use_of(node, frozenset())
+    if (node := source.node_around(start, end)) is None:
+        return ValueUse.OTHER
+    return source.use_of_further(node) if is_further_result else source.use_of(node, frozenset())
 
 
 @lru_cache(maxsize=4)
@@ -93,12 +101,22 @@ class _Source:
             return ValueUse.OTHER
         if isinstance(parent, ast.Lambda):
             return ValueUse.REPORTED if _is_output(node) else ValueUse.RETURNED
+        is_result = isinstance(self._parents.get(parent), ast.Return | ast.Lambda)
+        if is_result and _is_further_item(node, parent):
+            return ValueUse.FURTHER_RESULT
         use = self.use_of(parent, followed)
-        return (
-            ValueUse.COMPARED
-            if isinstance(parent, ast.Compare) and use > ValueUse.REPORTED
-            else use
-        )
+        is_test = isinstance(parent, ast.Compare) or node is getattr(parent, "test", None)
+        return ValueUse.TESTED if is_test and use > ValueUse.FURTHER_RESULT else use
+
+    def use_of_further(self, call: ast.AST) -> ValueUse:
+        """Return the use of a call's results after the first."""
+        match self._parents.get(call):
+            case ast.Return() | ast.Lambda():
+                return ValueUse.FURTHER_RESULT
+            case ast.Assign([ast.Tuple([ast.Name(), *further])]):
+                return _furthest(self._use_of_target(one, frozenset()) for one in further)
+            case _:
+                return self.use_of(call, frozenset())
 
     def _effect_of(self, statement: ast.stmt, followed: frozenset[str]) -> ValueUse:
         uses: Iterable[ValueUse] = [ValueUse.OTHER]
@@ -147,6 +165,17 @@ class _Source:
 
 def _furthest(uses: Iterable[ValueUse]) -> ValueUse:
     return max(uses, default=ValueUse.REPORTED)
+
+
+def _is_further_item(node: ast.AST, container: ast.AST) -> bool:
+    match container:
+        case ast.Tuple([_, *further]):
+            return node in further
+        case ast.Dict(keys, values):
+            names = [key.value if isinstance(key, ast.Constant) else None for key in keys]
+            return "loss" in names and node is not values[names.index("loss")]
+        case _:
+            return False
 
 
 def _declares(node: ast.AST, name: str) -> bool:

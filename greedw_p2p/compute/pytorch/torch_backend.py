@@ -471,14 +471,14 @@ class TorchBackend:
         }
         # GPUs may multiply float32 as TF32, which has a 10-bit mantissa.
         tolerance = 3e-2 if draws.has_half_precision else 1e-3 if loss.is_cpu else 1e-2
-        uses = draws.has_batch_norm, draws.has_class_weights, self._loss.value_count > 1
         return Observation(
             float(loss.detach()),
             np.concatenate(gradients),
             second,
             writes,
             tolerance,
-            *uses,
+            draws.has_batch_norm,
+            self._loss.value_count > 1,
             self._loss.second_has_gradient,
             draws.has_half_precision,
             terms,

@@ -169,6 +169,12 @@ def _has_autocast_forward(trainer: Any) -> bool:
 def _autograd_rows() -> Iterator[PrivateName]:
     yield from _rows(_module("torch"), _SCRIPTS, "_C.DisableTorchFunction")
     yield from _rows(_module("torch"), _SCRIPTS, "_C.DisableTorchFunctionSubclass")
+    yield from _rows(
+        _module("torch"), _SCRIPTS,
+        "_C._dispatch_has_kernel_for_dispatch_key", "_C._has_storage",
+        "_ops.OpOverload._op_dk", "ops.aten.abs.default._schema",
+        "utils._python_dispatch._disable_current_modes",
+    )
     yield from _rows(_module("torch"), _SCRIPTS, "_C._dynamo.guards.dict_version")
     yield from _rows(_module("torch"), _RANKS, "_C._current_graph_task_id")
     yield from _rows(_module("torch"), _RANKS, "_C.Future.then", "_C.Future.add_done_callback")

@@ -30,7 +30,7 @@ def correct(model, batch):
 PLAIN = "torch.nn.functional.cross_entropy(logits, labels)"
 FAILS_ON_ONE = "binary_cross_entropy_with_logits(logits[:, :1].squeeze(), labels / 2)"
 IS_WRONG_ON_ONE = "logits.square().sum() / len(logits.squeeze())"
-NEEDS_THREE = "torch.nn.functional.cross_entropy(logits + 0 * logits[2, 0], labels)"
+NEEDS_THREE = f"(logits[2], {PLAIN})[1]"
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import random
 import sys
 from types import SimpleNamespace
 
+import composed_loss
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy, pad
@@ -16,6 +17,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 LEARNING_RATE = 0.25
 USUAL_LENGTH_MAX = 24
+FIRST_COMPOSED_SEED = 10_000
 
 HARMLESS = ("plain", "tokens", "logged", "unused-names", "unlabeled", "two-fields", "checked")
 TRAPS = {
@@ -33,14 +35,19 @@ def draw_case(seed):
     kinds = [*HARMLESS * 4, *(kind for some in TRAPS.values() for kind in some)]
     kind = kinds[seed * 11 % len(kinds)]  # consecutive seeds cover all kinds
     batch = 1 if kind == "answers" and draw.random() < 0.7 else draw.choice((1, 2, 3, 4, 4, 8))
+    parts = None
+    if seed >= FIRST_COMPOSED_SEED:
+        kind, batch = "composed", draw.choice((1, 3, 4, 4, 8, 8))
+        parts = composed_loss.draw_parts(draw, seed - FIRST_COMPOSED_SEED)
     accumulate = draw.choice([n for n in (1, 2, 4, 8) if 4 <= n * batch <= 16])
     return SimpleNamespace(
         seed=seed,
         kind=kind,
+        parts=parts,
         batch=batch,
         accumulate=accumulate,
         samples=draw.randrange(70, 110),
-        first_rare=draw.choice((0, 40, 48, 64)),
+        first_rare=draw.choice((48, 64) if parts else (0, 40, 48, 64)),
         collation=draw.choice(("right", "right", "right", "multiple", "sorted")),
         has_equal_start=draw.random() < 0.08,
     )
@@ -138,14 +145,17 @@ def weights_of(kind, model, batch):
     return weights
 
 
-def loss_of(kind, model, batch):
-    ids, labels, flags = batch["ids"], batch["label"], batch["flag"]
+def loss_of(case, model, batch):
+    kind, ids, labels, flags = case.kind, batch["ids"], batch["label"], batch["flag"]
     if kind == "last-window":
         ids = ids[:, -USUAL_LENGTH_MAX:]
     mask = (ids > 0)[..., None]
     hidden = (model.embedding(ids) * scale_of(kind, ids)).tanh()
     pooled = hidden.mean(1) if kind == "leak" else (hidden * mask).sum(1) / mask.sum(1).clamp(min=1)
     head = model.heads[int(batch["task"][0]) if kind in {"first-task", "mixed-tasks"} else 0]
+    if case.parts:
+        losses_of = lambda rows: cross_entropy(head(rows), labels, reduction="none")  # noqa: E731
+        return composed_loss.composed(case.parts, pooled, 1.0 + 2 * flags, losses_of)
     if kind == "logged":
         tokens = mask.sum().item()
         print(f"{tokens} tokens, first {ids[0, 0].item()}, fraction {mask.sum().float() / 9}")
@@ -182,14 +192,13 @@ if __name__ == "__main__":
     import greedw
 
     CASE = draw_case(int(sys.argv[2]))
-    KIND = CASE.kind
     trained, batches = build(CASE)
     optimizer = torch.optim.SGD(trained.parameters(), LEARNING_RATE)
     for _ in greedw.train(
         trained,
         batches,
         optimizer,
-        lambda model, batch: loss_of(KIND, model, batch),
+        lambda model, batch: loss_of(CASE, model, batch),
         epochs=1,
         accumulate=CASE.accumulate,
     ):

@@ -5,7 +5,7 @@ import os
 from collections.abc import Hashable, Iterator
 from contextlib import AbstractContextManager
 from enum import Enum, auto
-from itertools import dropwhile, takewhile
+from itertools import chain, filterfalse, takewhile
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, NamedTuple
@@ -29,15 +29,23 @@ _TRACING: Final = (
 )
 _FRAMEWORKS: Final = ("peft.", "transformers.", "trl.")
 
+_ROW_WISE_MODULES: Final = (
+    # They pack the rows without their padding.
+    "torch.nn.modules.rnn",
+    "torch.nn.utils.rnn",
+    "transformers.modeling_flash_attention_utils",
+    # They group the tokens by their experts, or into chunks.
+    "transformers.integrations.moe",
+    "trl.kernels.",
+)
+"""Library code that computes each row from that row alone, but rearranges the rows meanwhile."""
+
 _REVIEWED_MODULES: Final = (
+    *_ROW_WISE_MODULES,
     # They skip a mask of ones, or find the texts that are packed into a row.
     "transformers.masking_utils",
     "transformers.modeling_attn_mask_utils",
-    "transformers.modeling_flash_attention_utils",
     "torch.nn.modules.transformer",
-    # They read each row's own length.
-    "torch.nn.modules.rnn",
-    "torch.nn.utils.rnn",
     # They check their arguments, or compute logged values.
     "torch.distributions.",
     "torchmetrics.",
@@ -59,11 +67,11 @@ class Code(Enum):
 
 
 class Caller(NamedTuple):
-    """A caller, its instruction, and its use of the value."""
+    """A caller, its instruction, and whether that decides a branch."""
 
     code: Code
     site: Hashable
-    use: ValueUse
+    is_test: bool
 
 
 class Callers:
@@ -75,29 +83,44 @@ class Callers:
 
     def reader(self) -> Caller | None:
         """Return the caller that gets a value; None if the value cannot affect the loss."""
-        frames = list(dropwhile(_is_tracing, _stack()))
-        inner = list(takewhile(lambda one: _module_of(one).startswith("torch."), frames))
-        outer = frames[len(inner) :]
+        inner, frames = _split_stack()
+        outer = list(frames)
         if any(map(self._is_reviewed, (*inner, *outer[:1]))) or self._is_reported(outer):
             return None
         frame = outer[0]
         code = Code.FRAMEWORK if _module_of(frame).startswith(_FRAMEWORKS) else Code.LIBRARY
         code = Code.PROGRAM if self._is_own(frame) else code
-        return Caller(code, (frame.f_code, frame.f_lasti), use_of(frame))
+        return Caller(code, (frame.f_code, frame.f_lasti), use_of(frame) is ValueUse.TESTED)
 
     def is_program(self) -> bool:
         """Return whether the program's own code has made the call itself."""
-        return self._is_own(next(dropwhile(_is_tracing, _stack())))
+        return self._is_own(next(filterfalse(_is_tracing, _stack())))
 
-    def _is_reported(self, frames: list[FrameType]) -> bool:
-        for frame in frames:
-            use = use_of(frame)
-            # A library's function, such as a tokenizer's decode, returns what it reads.
-            if use is ValueUse.REPORTED or (use > ValueUse.RETURNED and self._is_own(frame)):
-                return use is ValueUse.REPORTED
-            if _module_of(frame).startswith("greedw_p2p."):
+    def is_row_wise(self) -> bool:
+        """Return whether the call is a part of reviewed code that keeps the rows apart."""
+        for frame in _stack():  # this runs for each operator, so it builds no lists
+            if (module := _module_of(frame)).startswith(_ROW_WISE_MODULES):
+                return True
+            if not module.startswith(("torch.", *_TRACING)):
                 break
         return False
+
+    def place(self) -> str:
+        """Return the line that has made the call, as in "in train.py, line 7"."""
+        frame = next(_split_stack()[1])
+        return f"in {os.path.basename(frame.f_code.co_filename)}, line {frame.f_lineno}"
+
+    def _is_reported(self, frames: list[FrameType]) -> bool:
+        """A library's function, such as a tokenizer's decode, returns what it reads."""
+        use = ValueUse.RETURNED
+        for frame in takewhile(lambda one: not _module_of(one).startswith("greedw_p2p."), frames):
+            found = use_of(frame, is_further_result=use is ValueUse.FURTHER_RESULT)
+            if found is ValueUse.REPORTED:
+                return True
+            use = found if self._is_own(frame) else use
+            if use > ValueUse.RETURNED:
+                return False
+        return use is ValueUse.FURTHER_RESULT
 
     def _is_own(self, frame: FrameType) -> bool:
         return os.path.abspath(frame.f_code.co_filename).startswith(self._directory)
@@ -137,6 +160,16 @@ def unintercepted() -> AbstractContextManager[object]:
     return context
 
 
+def _split_stack() -> tuple[list[FrameType], Iterator[FrameType]]:
+    """Return the innermost frames that are PyTorch's, and the others."""
+    frames, inner = filterfalse(_is_tracing, _stack()), list[FrameType]()
+    for frame in frames:
+        if not _module_of(frame).startswith("torch."):
+            return inner, chain([frame], frames)
+        inner.append(frame)
+    return inner[:-1], iter(inner[-1:])  # a thread of the autograd engine
+
+
 def _stack() -> Iterator[FrameType]:
     frame = inspect.currentframe()
     while frame is not None:
@@ -150,4 +183,5 @@ def _module_of(frame: FrameType) -> str:
 
 
 def _is_tracing(frame: FrameType) -> bool:
-    return _module_of(frame).startswith(_TRACING)
+    """The frame that has begun the trace remains, as the end of the loss's own frames."""
+    return _module_of(frame).startswith(_TRACING) and frame.f_code.co_name != "traced_loss"

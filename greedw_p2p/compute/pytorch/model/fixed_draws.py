@@ -42,7 +42,7 @@ class DrawRecording:
 class FixedDraws:
     """Fixes the random draws of one loss call.
 
-    It also records whether the call uses batch normalization, class weights or half precision.
+    It also records whether the call uses batch normalization or half precision.
     """
 
     def __init__(
@@ -56,7 +56,6 @@ class FixedDraws:
         self._model, self._recording, self._part = model, recording, part
         self._draw_count = 0
         self.has_batch_norm = False
-        self.has_class_weights = False
         self.has_half_precision = False
 
     @property
@@ -114,16 +113,13 @@ class FixedDraws:
             self.has_batch_norm = True
             ones = args[0].new_ones(args[0].shape[1])
             args, kwargs = (args[0], 0 * ones, ones), kwargs | {"training": False}
-        elif name in {"cross_entropy", "nll_loss"} and kwargs.get("weight") is not None:
-            is_mean = kwargs.get("reduction") == "mean" and not args[1].is_floating_point()
-            self.has_class_weights |= is_mean and len(kwargs["weight"].unique()) > 1
         result = function(*args, **kwargs)
         if not isinstance(result, torch.Tensor):
             return result
         self.has_half_precision |= result.dtype in {torch.float16, torch.bfloat16}
         if self._rerounds and name in _PRODUCTS and result.is_floating_point():
             return result * _REROUNDING_FACTOR / _REROUNDING_FACTOR
-        if name == "randperm":  # a group's permutation cannot be split between its halves
+        if name == "randperm":  # the halves could not replay it; the trace sees its use
             result.copy_(torch.arange(len(result)))
         elif name in RANDOM_FUNCTIONS:
             bounds = [value for value in args if isinstance(value, int)] if "int" in name else []

@@ -138,11 +138,6 @@ def row_counts(batch: Batch, field: LabelField) -> list[float]:
     return [_count(row, field, None) for row in labels_in(batch, field)]
 
 
-def has_several_terms(loss: Tensor) -> bool:
-    """Return whether a loss is a sum of terms, before its backward pass."""
-    return len(list(_terms(loss.grad_fn))) > 1
-
-
 def labels_in(batch: Batch, field: LabelField) -> Tensor:
     """Return a copy of a batch's labels, which the loss may overwrite; raises SlicingError."""
     labels: Any = dict(enumerate(flatten_arguments(batch))).get(field.index)
