@@ -1,7 +1,7 @@
 """The analysis of a program, which one worker makes for its job."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -10,6 +10,7 @@ import msgspec
 
 from greedw_p2p.compute.analysis import fingerprint, plain_values, regrouping, sample_scan
 from greedw_p2p.compute.analysis.job_checks import program_info, sample_readers
+from greedw_p2p.compute.analysis.random_branches import finding_random_branches
 from greedw_p2p.compute.analysis.regrouping import RegroupingAnalysis
 from greedw_p2p.compute.analysis.splitting import analyze_splitting, with_default_obstacle
 from greedw_p2p.compute.jobs.job import DataSetInfo
@@ -317,7 +318,7 @@ def _analyze(
     batch: int,
     slicing: BatchSlicing | None,
 ) -> SplitAnalysis:
-    group, structure = range(0), LossStructure()
+    group, structure, branches = range(0), LossStructure(), list[str]()
     is_traceable = not program.obstacle and not isinstance(backend, NumpyBackend)
     last = ObservedGroup(group, LossCall(0))
 
@@ -331,7 +332,10 @@ def _analyze(
         if is_traceable and call.part is None and call.term is None:
             structure.samples, content = len(positions), TracedBatch(content, structure)
             last = ObservedGroup(positions, call)
-        found = observer(content, len(positions), call)
+        # The search slows Python down, so it gets a part of the first group.
+        is_searched = is_traceable and not call.seed and call.part and not call.part.start
+        with finding_random_branches(program.directory, branches) if is_searched else nullcontext():
+            found = observer(content, len(positions), call)
         if last.positions and replace(call, part=None) == last.call:
             last.observations[positions] = found
         return found
@@ -368,8 +372,8 @@ def _analyze(
 
     # With an uncertain result, batches stay whole anyway, and its reason is the true one.
     if is_traceable and analysis is not None and not analysis.uncertainty:
-        obstacle = structure.obstacle(analysis.kind) or analysis.obstacle or plain_obstacle()
-        analysis = replace(analysis, obstacle=obstacle, last_group=last)
+        obstacle = structure.obstacle(analysis.kind) or next(iter(branches), analysis.obstacle)
+        analysis = replace(analysis, obstacle=obstacle or plain_obstacle(), last_group=last)
     is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:
         obstacle = analysis.obstacle or "the loss is not a sum that its weight divides"

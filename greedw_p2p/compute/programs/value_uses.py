@@ -7,11 +7,13 @@ Any other use counts, and so does code without a source.
 
 import ast
 import linecache
-from collections.abc import Iterable
+import os
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from functools import lru_cache
 from itertools import islice
-from types import FrameType
+from pathlib import Path
+from types import CodeType, FrameType
 from typing import Final, TypeAlias
 
 _OUTPUT_FUNCTIONS: Final = frozenset({
@@ -42,7 +44,7 @@ class ValueUse(IntEnum):
     RETURNED = 2
     OTHER = 3
     TESTED = 4
-    """A comparison or a condition with it reaches more than logs and errors."""
+    """It decides a branch that has more than logs and errors."""
 
 
 def use_of(frame: FrameType, *, is_further_result: bool = False) -> ValueUse:
@@ -56,6 +58,20 @@ def use_of(frame: FrameType, *, is_further_result: bool = False) -> ValueUse:
         return ValueUse.OTHER
     span = (line, column), (last_line, last_column)
     return _use_at(frame.f_code.co_filename, *span, is_further_result=is_further_result)
+
+
+def tested_calls(code: CodeType, is_wanted: Callable[[ast.Call], bool]) -> list[int]:
+    """Return the lines of a function's calls whose results decide a branch."""
+    source, lines = _parsed(code.co_filename), {line for _, _, line in code.co_lines()}
+    calls = (one for one in source.calls() if one.lineno in lines and is_wanted(one))
+    return [one.lineno for one in calls if source.use_of(one, frozenset()) is ValueUse.TESTED]
+
+
+def is_own_code(code: CodeType, directory: Path) -> bool:
+    """Return whether a function is in a program's directory, but not in an environment there."""
+    path = os.path.abspath(code.co_filename)
+    inner = path.removeprefix(f"{directory}{os.sep}")
+    return inner != path and "site-packages" not in inner and not inner.startswith("<")
 
 
 @lru_cache(maxsize=1024)
@@ -82,6 +98,10 @@ class _Source:
             child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)
         }
 
+    def calls(self) -> Iterable[ast.Call]:
+        """Return all calls."""
+        return (node for node in self._parents if isinstance(node, ast.Call))
+
     def node_around(self, start: _Position, end: _Position) -> ast.AST | None:
         """Return the innermost expression or statement that contains a span."""
         found = None
@@ -105,7 +125,7 @@ class _Source:
         if is_result and _is_further_item(node, parent):
             return ValueUse.FURTHER_RESULT
         use = self.use_of(parent, followed)
-        is_test = isinstance(parent, ast.Compare) or node is getattr(parent, "test", None)
+        is_test = node is getattr(parent, "test", None)
         return ValueUse.TESTED if is_test and use > ValueUse.FURTHER_RESULT else use
 
     def use_of_further(self, call: ast.AST) -> ValueUse:

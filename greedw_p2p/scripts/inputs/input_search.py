@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from types import CellType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any, Final
 
+from greedw_p2p.compute.programs.profiling import paused_collection
 from greedw_p2p.compute.pytorch.tensors import torch
 from greedw_p2p.scripts.inputs.data_records import DataStore
 from greedw_p2p.scripts.inputs.input_records import (
@@ -60,7 +61,6 @@ from greedw_p2p.scripts.objects.contents import (
 from greedw_p2p.scripts.script_code.lazy_imports import InnerImport
 from greedw_p2p.scripts.script_code.origins import class_of, library_classes
 from greedw_p2p.scripts.script_code.own_code import ReadNames, is_own_module
-from greedw_p2p.scripts.script_code.profiling import paused_collection
 
 _UNNAMED_DEPTH_MAX: Final = 3
 _TABLES: Final[Any] = frozenset({dict, OrderedDict, set})

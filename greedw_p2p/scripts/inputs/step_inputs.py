@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from greedw_p2p.compute.programs.profiling import paused_collection
 from greedw_p2p.compute.pytorch.tensors import torch
 from greedw_p2p.scripts.inputs.data_parts import work_of
 from greedw_p2p.scripts.inputs.data_records import within_budget
@@ -31,7 +32,6 @@ from greedw_p2p.scripts.objects.contents import (
     parts_of,
 )
 from greedw_p2p.scripts.script_code.origins import class_of
-from greedw_p2p.scripts.script_code.profiling import paused_collection
 
 _SCANNED_ITEMS_MAX: Final = 2**16
 """The items of all long containers together that each step compares by identity."""

@@ -14,6 +14,7 @@ from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from greedw_p2p.compute.programs.profiling import paused_collection
 from greedw_p2p.compute.programs.type_guards import attributes_of
 from greedw_p2p.compute.pytorch.tensors import torch
 from greedw_p2p.scripts.inputs.class_code import assigned_attributes, read_attributes
@@ -37,7 +38,6 @@ from greedw_p2p.scripts.objects.contents import (
 )
 from greedw_p2p.scripts.script_code.origins import class_of
 from greedw_p2p.scripts.script_code.own_code import ReadNames
-from greedw_p2p.scripts.script_code.profiling import paused_collection
 
 _PROBED_TABLES: Final = ("_modules", "_parameters")
 """PyTorch loops over these without using the keys, so a change there also needs a probe."""

@@ -172,7 +172,7 @@ def _autograd_rows() -> Iterator[PrivateName]:
     yield from _rows(
         _module("torch"), _SCRIPTS,
         "_C._dispatch_has_kernel_for_dispatch_key", "_C._has_storage",
-        "_ops.OpOverload._op_dk", "ops.aten.abs.default._schema",
+        "ops.aten.abs.default._op_dk", "ops.aten.abs.default._schema",
         "utils._python_dispatch._disable_current_modes",
     )
     yield from _rows(_module("torch"), _SCRIPTS, "_C._dynamo.guards.dict_version")

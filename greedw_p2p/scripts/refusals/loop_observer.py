@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, Final
 
+from greedw_p2p.compute.programs.profiling import paused_collection
 from greedw_p2p.compute.programs.type_guards import attributes_of, is_list_or_tuple
 from greedw_p2p.compute.shipping.file_access import GREEDW_MODULES
 from greedw_p2p.scripts.checks.failed_checks import attempt
@@ -18,7 +19,6 @@ from greedw_p2p.scripts.script_code.origins import (
     module_name,
     package_name,
 )
-from greedw_p2p.scripts.script_code.profiling import paused_collection
 
 OBSERVED_STEPS: Final = 2
 """One step is not enough, because it may end an epoch."""

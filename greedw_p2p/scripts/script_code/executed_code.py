@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
+from greedw_p2p.compute.programs.profiling import paused_collection
 from greedw_p2p.scripts.script_code.own_code import is_own_module
-from greedw_p2p.scripts.script_code.profiling import paused_collection
 
 
 @contextmanager

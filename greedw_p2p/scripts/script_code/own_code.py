@@ -11,6 +11,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from greedw_p2p.compute.programs.profiling import paused_collection
 from greedw_p2p.compute.shipping.file_access import GREEDW_MODULES
 from greedw_p2p.scripts.script_code.bytecode import (
     Instruction,
@@ -20,7 +21,6 @@ from greedw_p2p.scripts.script_code.bytecode import (
     nested_code,
 )
 from greedw_p2p.scripts.script_code.invocation import is_installed
-from greedw_p2p.scripts.script_code.profiling import paused_collection
 
 _IMPLICIT_CALLS: Final = ("__call__", "__getattr__", "__getitem__", "forward", "backward")
 """Methods that run although the calling code does not name them."""

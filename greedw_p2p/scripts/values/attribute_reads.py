@@ -12,7 +12,7 @@ from functools import cached_property
 from types import FrameType
 from typing import Any, Final
 
-from greedw_p2p.scripts.script_code.profiling import profiling
+from greedw_p2p.compute.programs.profiling import profiling
 
 _FRAMEWORKS: Final = frozenset({
     "builtins", "greedw", "greedw_cli", "greedw_daemon", "greedw_p2p", "lightning",

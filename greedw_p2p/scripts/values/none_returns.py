@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterator, Sequence
 from types import CodeType, FrameType
 from typing import Any, Final
 
+from greedw_p2p.compute.programs.profiling import profiling
 from greedw_p2p.compute.programs.type_guards import is_mapping
 from greedw_p2p.compute.pytorch.tensors import torch
 from greedw_p2p.scripts.script_code.origins import package_name
-from greedw_p2p.scripts.script_code.profiling import profiling
 
 _IGNORED_PACKAGES: Final = frozenset({"greedw_p2p", "torch", "torchmetrics"})
 """Packages whose functions pass a loss on, and never skip a batch."""

@@ -11,7 +11,7 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping
-from greedw_p2p.compute.programs.value_uses import ValueUse, use_of
+from greedw_p2p.compute.programs.value_uses import ValueUse, is_own_code, use_of
 from greedw_p2p.compute.pytorch.tensors import Tensor, private_torch, torch
 
 VALUE_READS: Final = frozenset({
@@ -79,7 +79,7 @@ class Callers:
 
     def __init__(self, directory: Path) -> None:
         """``directory`` has the program's own files."""
-        self._directory: Final = f"{directory}{os.sep}"
+        self._directory: Final = directory
 
     def reader(self) -> Caller | None:
         """Return the caller that gets a value; None if the value cannot affect the loss."""
@@ -123,7 +123,7 @@ class Callers:
         return use is ValueUse.FURTHER_RESULT
 
     def _is_own(self, frame: FrameType) -> bool:
-        return os.path.abspath(frame.f_code.co_filename).startswith(self._directory)
+        return is_own_code(frame.f_code, self._directory)
 
     def _is_reviewed(self, frame: FrameType) -> bool:
         is_listed = frame.f_code.co_name in _REVIEWED_FUNCTIONS
