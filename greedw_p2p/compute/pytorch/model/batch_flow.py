@@ -1,9 +1,8 @@
 """Follows a batch through PyTorch's operators, and finds the ``Origin`` of each tensor.
 
 An element is independent of the batch, belongs to one sample, or depends on several. The last kind
-is allowed only as a ``Total``: a sum of the samples' terms, with factors that are independent of
-the batch, and divided by at most one count. Any other use of it is an *obstacle*, which all later
-results inherit. The rules look at operations and not at values, so they hold for rare samples too.
+is allowed only as a sum (``totals.py``). Any other is an *obstacle*, which all later results
+inherit. The rules look at operations and not at values, so they hold for rare samples too.
 
 Some code treats each sample alone, but in a layout that no rule follows: reviewed parts of
 libraries, such as packed sequences, and libraries' own kernels. Its results get the rows of its
@@ -11,11 +10,8 @@ inputs back by their sizes. These are the model's activations, which differ betw
 the numeric comparisons show whether that was right.
 """
 
-import math
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass
-from enum import IntEnum, auto
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -28,100 +24,27 @@ from greedw_p2p.compute.pytorch.model.callers import Callers, tensors_in
 from greedw_p2p.compute.pytorch.model.operator_calls import Operator
 from greedw_p2p.compute.pytorch.model.operator_rules import (
     LOSSES,
-    SUMS,
     Operation,
+    has_rule,
     is_elementwise,
     is_mask,
     reads_indices,
     result_map,
 )
-from greedw_p2p.compute.pytorch.model.sample_maps import CONSTANT, SEVERAL, SampleMap, StorageMap
+from greedw_p2p.compute.pytorch.model.origins import INDEPENDENT, Content, Count, Operand, Origin
+from greedw_p2p.compute.pytorch.model.sample_maps import CONSTANT, SEVERAL, SampleMap
+from greedw_p2p.compute.pytorch.model.totals import COPIES, Totals, sum_of
 from greedw_p2p.compute.pytorch.tensors import Tensor, private_torch, torch
 
-_COPIES: Final = frozenset({"cat", "clone", "copy", "repeat", "stack", "to_copy"})
-_ADDITIONS: Final = frozenset({"add", "rsub", "sub"})
 _SLICES: Final = frozenset({"select", "slice", "split", "split_with_sizes", "unbind"})
 _SELECTIONS: Final = frozenset({"index", "masked_select", "nonzero"})
 _WRITES_BY_INDEX: Final = frozenset({"index_add", "index_copy", "index_put", "masked_scatter"})
 _ROW_WISE_KERNELS: Final = frozenset({
     "ctc_loss", "cudnn_ctc_loss", "embedding_bag", "embedding_bag_forward_only", "trilinear",
 })  # fmt: skip
-_NO_REDUCTION, _MEAN_REDUCTION = 0, 1
+_NO_REDUCTION: Final = 0
 _WHOLE_SLICE: Final = 2**62
 """``x[:]`` has a larger end than this."""
-
-
-@dataclass(frozen=True, eq=False, slots=True)
-class Count:
-    """A number that depends on all samples. Two counts may differ later, even if they are equal.
-
-    A cross-entropy that shows no sign of ignored labels is not ``is_masked``. ``unlabeled.py``
-    handles its late ones.
-    """
-
-    value: float
-    is_masked: bool = True
-
-
-class Total(NamedTuple):
-    """A sum: the number of each sample's terms, and their divisors, with None for no count."""
-
-    terms: tuple[int, ...]
-    divisors: frozenset[Count | None]
-
-
-class Content(IntEnum):
-    """What the operators have shown about a tensor's values."""
-
-    PLAIN = auto()
-    POSITIONS = auto()
-    DRAWN = auto()
-    EDITED = auto()
-    """Integers of several tensors, among which an ignored label may appear at any time."""
-
-    UNWRITTEN = auto()
-    """New memory. If it is read, then a kernel outside PyTorch has filled it."""
-
-    UNKNOWN_ROWS = auto()
-
-
-class Origin(NamedTuple):
-    """How a storage was computed from the batch. Without ``samples``, it is independent of it."""
-
-    samples: StorageMap | None = None
-    content: Content = Content.PLAIN
-    selection: Count | None = None
-    """The number of rows, if a mask has selected them."""
-
-    total: Total | None = None
-    number: Count | None = None
-    """The identity of a single number, in case it becomes a divisor."""
-
-    obstacle: str = ""
-    evidence: frozenset[Evidence] = frozenset()
-
-    @property
-    def has_unknown_rows(self) -> bool:
-        """Whether code without rules has written the storage."""
-        return self.content in {Content.UNKNOWN_ROWS, Content.UNWRITTEN}
-
-    @property
-    def is_independent(self) -> bool:
-        """Whether no element depends on the batch."""
-        return self.samples is None and not self.obstacle and not self.has_unknown_rows
-
-
-class _Operand(NamedTuple):
-    tensor: Tensor
-    origin: Origin
-    samples: SampleMap
-
-    @property
-    def total(self) -> Total | None:
-        return self.origin.total if (self.samples == SEVERAL).any() else None
-
-
-INDEPENDENT: Final = Origin()
 
 
 class BatchFlow:
@@ -138,9 +61,7 @@ class BatchFlow:
         self._known_rows: Final = {samples: (np.arange(samples, dtype=np.int32), INDEPENDENT)}
         """The newest rows of each number that have entered code without rules, and their origin."""
 
-        self.read_counts: Final[list[Count]] = []
-        """The counts that the loss has as Python numbers."""
-
+        self.totals: Final = Totals(samples)
         self.has_selection = False
 
     def origin_of(self, tensor: Tensor) -> Origin:
@@ -163,7 +84,7 @@ class BatchFlow:
             stored = sample_maps.written(earlier.samples, tensor, samples)
             origin = origin._replace(samples=stored)
             if earlier.total and origin.total and len(stored.samples) > 1:  # it has other sums
-                origin = Origin(stored, total=_sum_of([earlier.total, origin.total]))
+                origin = Origin(stored, total=sum_of([earlier.total, origin.total]))
             elif origin.total is None and (stored.samples == SEVERAL).any():
                 origin = self._refusal("writes several samples to one place")
         origin = origin._replace(evidence=origin.evidence | earlier.evidence)
@@ -280,13 +201,13 @@ class BatchFlow:
                     self._known_rows[samples.size] = samples.ravel(), origin
         return Origin(content=Content.UNKNOWN_ROWS)
 
-    def _operand(self, tensor: Tensor) -> _Operand:
+    def _operand(self, tensor: Tensor) -> Operand:
         if self.origin_of(tensor).has_unknown_rows:
             self._restore_rows(tensor)
         origin = self.origin_of(tensor)
         if origin.samples is None:
-            return _Operand(tensor, origin, sample_maps.uniform(CONSTANT, tensor.ndim))
-        return _Operand(tensor, origin, sample_maps.read(origin.samples, tensor))
+            return Operand(tensor, origin, sample_maps.uniform(CONSTANT, tensor.ndim))
+        return Operand(tensor, origin, sample_maps.read(origin.samples, tensor))
 
     def _restore_rows(self, tensor: Tensor) -> None:
         axes = [at for at, size in enumerate(tensor.shape) if size in self._known_rows]
@@ -305,7 +226,7 @@ class BatchFlow:
         self,
         operator: Operator,
         arguments: Mapping[str, Any],
-        by_id: dict[int, _Operand],
+        by_id: dict[int, Operand],
         output: Tensor,
     ) -> None:
         name = operator.name
@@ -335,10 +256,15 @@ class BatchFlow:
                 origin = self._refusal("treats a sample by its position in the batch")
             self.set_origin(output, origin, samples)
             return
-        origin = self._sum(operation, operands, samples, selection)
-        if origin is None:
-            origin = Origin(obstacle=obstacle) if obstacle else self._refusal("combines samples")
-            self.set_origin(output, origin._replace(number=_count_after(operation, operands)))
+        origin = self.totals.origin_after(operation, operands, samples, selection)
+        if origin.total is None:
+            action = (
+                "combines samples"
+                if has_rule(name)
+                else f"calls {name}, which may combine samples,"
+            )
+            obstacle = obstacle or self._refusal(action).obstacle
+            self.set_origin(output, origin._replace(obstacle=obstacle))
         else:
             reduced = sample_maps.uniform(SEVERAL, output.ndim)
             self.set_origin(output, origin, reduced if is_reduced or samples is None else samples)
@@ -358,83 +284,9 @@ class BatchFlow:
         mask = next(filter(self._has_positions, masks), None)
         return None if mask is None else Count(int(mask.count_nonzero()))
 
-    def _sum(
-        self,
-        operation: Operation,
-        operands: list[_Operand],
-        samples: SampleMap | None,
-        selection: Count | None,
-    ) -> Origin | None:
-        """Return the origin of a result that depends on several samples; None if it is no sum."""
-        name, arguments = operation.name, operation.arguments
-        varying = [one for one in operands if not one.origin.is_independent]
-        if name in {"div", "mul"}:
-            total = self._scaled(operation, operands, varying)
-        elif samples is None:
-            total = None
-        elif name in LOSSES and not (samples == SEVERAL).any():
-            divisor = selection if arguments.get("reduction") == _MEAN_REDUCTION else None
-            if name.startswith("nll") and arguments["reduction"] == _MEAN_REDUCTION:
-                divisor = Count(math.nan)
-            total = self._total_of(samples, selection, divisor)
-        elif name in SUMS | _COPIES | {"dot", "neg"} or (
-            name in _ADDITIONS and all(one.samples.size == 1 for one in varying)
-        ):
-            is_linear = name != "dot" or len(varying) == 1
-            divisor = selection if name == "mean" else None
-            totals = [self._total_of(one.samples, selection, divisor) for one in varying]
-            totals += filter(None, (one.total for one in varying))
-            total = _sum_of(totals) if is_linear else None
-        else:
-            total = None
-        if total is None:
-            return None
-        count = _count_after(operation, operands)
-        if count is None and operation.output.numel() == 1:
-            count = Count(abs(operation.output.item()))
-        return Origin(total=total, number=count)
-
-    def _total_of(
-        self, samples: SampleMap, selection: Count | None, divisor: Count | None
-    ) -> Total:
-        """Return the sum of the elements that belong to single samples."""
-        terms = np.zeros(self._samples, np.intp)
-        present = samples[(samples != SEVERAL) & (samples != CONSTANT)]
-        terms[slice(None) if selection and present.size else present] = 1
-        return Total(tuple(terms.tolist()), frozenset({divisor} if present.size else ()))
-
-    def _scaled(
-        self, operation: Operation, operands: list[_Operand], varying: list[_Operand]
-    ) -> Total | None:
-        """Return a sum after a product or a quotient; None if that is no sum."""
-        first, other = varying[0], operation.arguments["other"]
-        if operation.name == "mul" and len(varying) == 1:
-            return first.total
-        if operation.name == "mul":
-            for scaled, factor in (varying, varying[::-1]):
-                count = factor.origin.number
-                if scaled.total and count and scaled.total.divisors == {count}:
-                    return scaled.total._replace(divisors=frozenset({None}))
-            return None
-        if first is not operands[0] or not first.total or operation.arguments.get("rounding_mode"):
-            return None
-        if len(varying) > 1:
-            count = varying[1].origin.number
-        else:
-            numbers = [one for one in self.read_counts if not torch.is_tensor(other)]
-            if (count := next((one for one in numbers if one.value == other), None)) is None:
-                return first.total
-        is_undivided = count and first.samples.size == 1 and first.total.divisors == {None}
-        return first.total._replace(divisors=frozenset({count})) if is_undivided else None
-
 
 def _has_storage(tensor: Tensor) -> bool:
     return bool(private_torch._C._has_storage(tensor)) and not tensor.is_nested  # noqa: SLF001
-
-
-def _sum_of(totals: list[Total]) -> Total:
-    divisors = frozenset[Count | None]().union(*(one.divisors for one in totals))
-    return Total(tuple(map(sum, zip(*(one.terms for one in totals), strict=True))), divisors)
 
 
 def _content_of(operator: Operator, origins: list[Origin], outputs: list[Tensor]) -> Content:
@@ -446,28 +298,14 @@ def _content_of(operator: Operator, origins: list[Origin], outputs: list[Tensor]
         return Content.DRAWN
     if name == "arange" or (name == "nonzero" and has_samples):
         return Content.POSITIONS
-    if name in _COPIES and len(contents) == 1:
+    if name in COPIES and len(contents) == 1:
         return contents.pop()
     is_edit = has_samples and (len(origins) > 1 or Content.EDITED in contents)
     has_integers = any(one.dtype == torch.int64 for one in outputs)
     return Content.EDITED if is_edit and has_integers else Content.PLAIN
 
 
-def _count_after(operation: Operation, operands: list[_Operand]) -> Count | None:
-    """Return the count that an operation has only copied, scaled or kept above 0."""
-    varying = [one for one in operands if not one.origin.is_independent]
-    if len(varying) != 1 or operation.output.numel() != 1:
-        return None
-    name, arguments = operation.name, operation.arguments
-    if name in {"clamp", "clamp_min", "maximum"} and arguments.get("max") is None:
-        limits = (arguments.get(key) for key in ("self", "min", "other"))
-        limit = next(one for one in limits if one is not None and one is not varying[0].tensor)
-        return varying[0].origin.number if torch.as_tensor(limit).item() <= 1 else None
-    is_scaled = name in {"add", "mul"} or (name == "div" and varying[0] is operands[0])
-    return varying[0].origin.number if is_scaled or name in _COPIES | SUMS else None
-
-
-def _depends_on_position(operands: list[_Operand], samples: SampleMap, count: int) -> bool:
+def _depends_on_position(operands: list[Operand], samples: SampleMap, count: int) -> bool:
     """Return whether an operand that is independent of the batch differs between its rows."""
     for axis in sample_maps.varying_axes(samples):
         for tensor, origin, _ in operands:

@@ -4,9 +4,10 @@ Comparing a group of samples with its halves shows a dependence between samples 
 differ in the values that matter. The samples that make them differ may be rare, and come late in
 the data. A batch is therefore split only if all of this holds:
 
-1. The loss is a ``Total`` of ``batch_flow.py``, in which each sample has equally many terms.
+1. The loss is a sum (``batch_flow.py``), in which each sample has equally many terms.
 2. No count divides it, or the count of the labels by which the job weights the parts divides all.
 3. No value of the batch reaches Python, except for logs, errors and that count.
+4. No random number decides a branch (``random_branches.py``).
 
 The factors that Python computes from the batch's size are left to the comparisons.
 """
@@ -23,7 +24,7 @@ from greedw_p2p.compute.programs.observations import Evidence, TracedBatch
 from greedw_p2p.compute.programs.program import IGNORED_LABEL, Batch, Program
 from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping
 from greedw_p2p.compute.pytorch.model import label_means, sample_maps
-from greedw_p2p.compute.pytorch.model.batch_flow import BatchFlow, Content, Count, Origin
+from greedw_p2p.compute.pytorch.model.batch_flow import BatchFlow
 from greedw_p2p.compute.pytorch.model.callers import (
     Callers,
     Code,
@@ -32,6 +33,7 @@ from greedw_p2p.compute.pytorch.model.callers import (
     unintercepted,
 )
 from greedw_p2p.compute.pytorch.model.operator_calls import Operator, observing_operators
+from greedw_p2p.compute.pytorch.model.origins import Content, Count, Origin
 from greedw_p2p.compute.pytorch.model.padding_trace import PaddingTrace
 from greedw_p2p.compute.pytorch.tensors import Tensor, intercepting, private_torch, torch
 from greedw_p2p.description.program_settings import LabelField
@@ -111,7 +113,7 @@ class _Trace:
             if origin.is_independent or (caller := self._callers.reader()) is None:
                 continue
             if origin.number is not None and caller.code is Code.PROGRAM and not caller.is_test:
-                self.flow.read_counts.append(origin.number)
+                self.flow.totals.read_counts.append(origin.number)
             elif not self._read_obstacle:
                 self._read_obstacle = f"the loss reads the batch's values {self._callers.place()}"
 
@@ -122,7 +124,7 @@ class _Trace:
         if selection is None or (is_other_size and result != selection.value):
             return
         if (caller := self._callers.reader()) is not None and caller.code is not Code.FRAMEWORK:
-            self.flow.read_counts.append(selection)
+            self.flow.totals.read_counts.append(selection)
 
     def _note_mean(
         self, name: str, inputs: list[Tensor], kwargs: dict[str, Any], result: Tensor
@@ -156,7 +158,7 @@ class _Trace:
             return obstacle
         if origin.total is None or len(set(origin.total.terms)) > 1:
             return "the loss does not have the same terms for each sample"
-        divisors = [*origin.total.divisors, *self.flow.read_counts]
+        divisors = [*origin.total.divisors, *self.flow.totals.read_counts]
         if labels is None:
             return _OTHER_COUNT if any(one and one.is_masked for one in divisors) else ""
         is_weighted = all(one and math.isclose(one.value, sum(labels)) for one in divisors)

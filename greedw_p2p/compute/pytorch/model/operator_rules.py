@@ -101,6 +101,11 @@ def result_map(operation: Operation) -> SampleMap | None:
     return found if found.ndim == len(shape) and all(a in {1, b} for a, b in pairs) else None
 
 
+def has_rule(name: str) -> bool:
+    """Return whether an operator's effect on samples is known."""
+    return _rule_for(name) is not None
+
+
 def is_elementwise(name: str) -> bool:
     """Return whether an operator computes each element from the same one of its operands."""
     return _rule_for(name) is _elementwise
