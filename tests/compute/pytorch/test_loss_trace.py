@@ -122,6 +122,7 @@ def scaled_by_a_further_result(x, *_):
         lambda x, _, mask: x[mask][:9].sum(),
         lambda x, _, mask: (x[:, 0] * (1 + mask * torch.arange(4))).mean(),
         # Values in Python.
+        lambda x, _, mask: (x.sum() * (2 if (count := mask.sum()) > 99 else 1), count),
         lambda x, _, mask: x.mean() + (x[0, 0] if mask.any() else 0),
         lambda x, *_: x.mean() * (0 if x.mean() > 99 else 1),
         lambda x, *_: x.mean() * (0 if x.mean().item() > 99 else 1),
@@ -159,7 +160,12 @@ def with_a_further_result(x, y, _):
 
 def divided_and_restored(x, _, mask):
     count = mask.sum().clamp(min=1)
-    return (x[:, 0] * mask).sum() / (3 * count) * count, count
+    return (x[:, 0] * mask).sum() / (3 * (count or 1)) * count, float(count)
+
+
+def without_labels(x, _, mask):
+    count = mask.sum()
+    return (x[:, 0] * mask).sum() if count > 0 else torch.zeros(()), count
 
 
 def with_a_teacher(x, *_):
@@ -204,6 +210,7 @@ def with_a_teacher(x, *_):
         lambda x, *_: torch.autograd.grad(x.tanh().sum(), x, create_graph=True)[0].square().mean(),
         with_a_further_result,
         divided_and_restored,
+        without_labels,
         with_a_teacher,
     ],
 )

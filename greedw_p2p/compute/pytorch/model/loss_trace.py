@@ -22,7 +22,7 @@ import numpy as np
 from greedw_p2p.compute.programs.batches import BatchSlice, leaves_of_batch
 from greedw_p2p.compute.programs.observations import Evidence, TracedBatch
 from greedw_p2p.compute.programs.program import IGNORED_LABEL, Batch, Program
-from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping
+from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping, is_pair
 from greedw_p2p.compute.pytorch.model import label_means, sample_maps
 from greedw_p2p.compute.pytorch.model.batch_flow import BatchFlow
 from greedw_p2p.compute.pytorch.model.callers import (
@@ -56,7 +56,9 @@ class _Trace:
         self._has_padding: Final = traced.has_padding
         self.flow: Final = BatchFlow(callers, self._samples)
         self._read_obstacle = ""
-        self._ignores_reads = False
+        self._function = ""
+        """The name of the function whose operators are running."""
+
         self._enter(traced.batch.batch if isinstance(traced.batch, BatchSlice) else traced.batch)
 
     def _enter(self, value: Any) -> None:  # noqa: ANN401
@@ -88,16 +90,17 @@ class _Trace:
         """Follow an operator."""
         if operator.name not in _NUMBER_READS:
             self.flow.follow(operator, arguments, result)
-        elif not self._ignores_reads:
+        elif self._function != "one_hot":  # given its classes, it only checks its labels
             self._note_read(tensors_in(*arguments.values()))
 
     def call(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:  # noqa: ANN401
         """Call a PyTorch function, and note what its operators do not show."""
         name = name_of(function)
         # With a number of classes, this function reads its labels only to check them.
-        self._ignores_reads = name == "one_hot" and (*args[1:], *kwargs.values(), -1)[0] != -1
+        has_no_classes = name == "one_hot" and (*args[1:], *kwargs.values(), -1)[0] == -1
+        self._function = "" if has_no_classes else name
         result = function(*args, **kwargs)
-        self._ignores_reads = False
+        self._function = ""
         with unintercepted():
             if name in _ARRAY_READS:
                 self._note_read(args[:1])
@@ -112,7 +115,9 @@ class _Trace:
             origin = self.flow.origin_of(tensor)
             if origin.is_independent or (caller := self._callers.reader()) is None:
                 continue
-            if origin.number is not None and caller.code is Code.PROGRAM and not caller.is_test:
+            # A part without labels has no weight, so the loss may test whether a count is 0.
+            is_threshold = caller.is_test and self._function != "__bool__"
+            if origin.number and not origin.number.value % 1 and not is_threshold:
                 self.flow.totals.read_counts.append(origin.number)
             elif not self._read_obstacle:
                 self._read_obstacle = f"the loss reads the batch's values {self._callers.place()}"
@@ -151,14 +156,19 @@ class _Trace:
         total = origin.total._replace(divisors=frozenset({divisor}))
         self.flow.set_origin(result, origin._replace(total=total))
 
-    def obstacle(self, loss: Tensor, labels: list[float] | None) -> str:
-        """Return why a loss is not proved, or "". ``labels`` has the count of each sample's."""
+    def obstacle(self, loss: Tensor, weights: list[Tensor], labels: list[float] | None) -> str:
+        """Return why a loss is not proved, or "".
+
+        It has returned the ``weights`` too, and ``labels`` has the number of each sample's labels.
+        """
         origin = self.flow.origin_of(loss)
         if obstacle := origin.obstacle or self._read_obstacle:
             return obstacle
         if origin.total is None or len(set(origin.total.terms)) > 1:
             return "the loss does not have the same terms for each sample"
-        divisors = [*origin.total.divisors, *self.flow.totals.read_counts]
+        totals = self.flow.totals
+        returned = totals.canceled_counts | {self.flow.origin_of(one).number for one in weights}
+        divisors = origin.total.divisors | (set(totals.read_counts) - returned)
         if labels is None:
             return _OTHER_COUNT if any(one and one.is_masked for one in divisors) else ""
         is_weighted = all(one and math.isclose(one.value, sum(labels)) for one in divisors)
@@ -196,5 +206,7 @@ def traced_loss(program: Program, compute: Callable[[Batch], Any], traced: Trace
         is_uneven = field.has_class_weights or len(set(labels or ())) > 1
         evidence.add(Evidence("in its counts of labels", is_uneven))
     structure.has_label_mean |= bool(counts) and field is None
-    structure.add(trace.obstacle(loss, labels), evidence)
+    structure.add(
+        trace.obstacle(loss, tensors_in(found[1]) if is_pair(found) else [], labels), evidence
+    )
     return found

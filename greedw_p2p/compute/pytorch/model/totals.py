@@ -28,6 +28,8 @@ class Totals:
         self.read_counts: Final[list[Count]] = []
         """The counts that the loss has as Python numbers."""
 
+        self.canceled_counts: Final[set[Count]] = set()
+
     def origin_after(
         self,
         operation: Operation,
@@ -38,7 +40,7 @@ class Totals:
         """Return the origin of a result of several samples. It has no total if it is no sum."""
         name, varying = operation.name, [one for one in operands if not one.origin.is_independent]
         if name == "mul":
-            total = _product(varying)
+            total = self._product(varying)
         elif name == "div":
             total = self._quotient(operation, operands[0], varying)
         else:
@@ -80,6 +82,16 @@ class Totals:
         terms[slice(None) if selection and present.size else present] = 1
         return Total(tuple(terms.tolist()), frozenset({divisor} if present.size else ()))
 
+    def _product(self, varying: list[Operand]) -> Total | None:
+        if len(varying) == 1:
+            return varying[0].total
+        for scaled, factor in (varying, varying[::-1]):
+            count = factor.origin.number
+            if scaled.total and count and scaled.total.divisors == {count}:
+                self.canceled_counts.add(count)
+                return scaled.total._replace(divisors=frozenset({None}))
+        return None
+
     def _quotient(
         self, operation: Operation, dividend: Operand, varying: list[Operand]
     ) -> Total | None:
@@ -102,18 +114,8 @@ def sum_of(totals: Sequence[Total]) -> Total:
     return Total(tuple(map(sum, zip(*(one.terms for one in totals), strict=True))), divisors)
 
 
-def _product(varying: list[Operand]) -> Total | None:
-    if len(varying) == 1:
-        return varying[0].total
-    for scaled, factor in (varying, varying[::-1]):
-        count = factor.origin.number
-        if scaled.total and count and scaled.total.divisors == {count}:
-            return scaled.total._replace(divisors=frozenset({None}))
-    return None
-
-
 def _count_after(operation: Operation, varying: list[Operand]) -> Count | None:
-    """Return the count that an operation has only copied, scaled or kept above 0."""
+    """Return the count that an operation has only copied, scaled, or limited or tested at 0."""
     if len(varying) != 1:
         return None
     name, arguments, (tensor, origin, _) = operation.name, operation.arguments, varying[0]
@@ -121,5 +123,7 @@ def _count_after(operation: Operation, varying: list[Operand]) -> Count | None:
         limits = (arguments.get(key) for key in ("self", "min", "other"))
         limit = next(one for one in limits if one is not None and one is not tensor)
         return origin.number if torch.as_tensor(limit).item() <= 1 else None
+    if name in {"eq", "gt", "ne"}:
+        return origin.number if len(operation.operands) == 1 and not arguments["other"] else None
     is_scaled = name in {"add", "mul"} or (name == "div" and tensor is operation.first)
     return origin.number if is_scaled or name in COPIES or name in SUMS else None
