@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 import msgspec
 import threadpoolctl
@@ -106,6 +106,9 @@ class OpenedJob:
 
 class JobLoader:
     """Loads one worker's job in stages. A program is loaded only once."""
+
+    _OUTPUTS: ClassVar[tuple[int, ...]] = 1, 2
+    """The descriptors through which the output of loader processes reaches the daemon."""
 
     def __init__(
         self, threads: int, resources: WorkerResources, report: Callable[[Report], None]
@@ -250,7 +253,9 @@ class JobLoader:
         from greedw_daemon.worker.process.micro_batches.loader_pool import LoaderPool  # noqa: PLC0415
 
         if self._loaders:
-            self._host.make_reader = partial(LoaderPool, max_loaders=self._loaders)
+            self._host.make_reader = partial(
+                LoaderPool, max_loaders=self._loaders, outputs=self._OUTPUTS
+            )
         self._free_bytes = available_bytes()
         return self._create_programs()
 

@@ -21,6 +21,8 @@ from greedw_p2p.scripts.script_process.shared_objects import SharedObjects
 class ThreadJobLoader(JobLoader):
     """Opens the job of the script around it, with another machine's analysis."""
 
+    _OUTPUTS = ()  # the standard streams belong to the script, which may have redirected them
+
     def __init__(
         self,
         objects: SharedObjects,

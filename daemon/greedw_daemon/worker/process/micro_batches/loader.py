@@ -1,11 +1,9 @@
 """Loader processes: forks of the worker that read a program's micro-batches."""
 
-import fcntl
 import gc
 import os
 import signal
 import socket
-import stat
 import struct
 import sys
 import time
@@ -21,6 +19,7 @@ import threadpoolctl
 from greedw_daemon.system import proc_files, system_calls
 from greedw_daemon.system.parent_death import die_with_parent
 from greedw_daemon.worker.process.micro_batches import batch_memory
+from greedw_daemon.worker.process.micro_batches.inherited_files import InheritedFiles
 from greedw_daemon.worker.snapshot_files import release_inherited_snapshots
 from greedw_p2p.compute.programs.marked_lines import write_message
 from greedw_p2p.compute.programs.program import Batch
@@ -28,6 +27,10 @@ from greedw_p2p.compute.programs.reading import MicroBatch, Read
 
 _REQUEST: Final = struct.Struct("<qqq")
 _MESSAGE_BYTES: Final = 1000
+_INHERITED_CONNECTION: Final = (
+    "the data set uses a pipe or a connection that another process has opened. "
+    "Open one in each process"
+)
 
 _OOM_SCORE: Final = 700
 """Higher than the worker's OOM score, because the worker can continue without loaders."""
@@ -40,8 +43,8 @@ class LoaderError(Exception):
 class Loader:
     """The worker's handle of one loader process, which replies in request order."""
 
-    def __init__(self, read: Read) -> None:
-        """Fork the loader process.
+    def __init__(self, read: Read, outputs: Collection[int]) -> None:
+        """Fork the loader process. Of the worker's pipes, it keeps only ``outputs``.
 
         Raises:
             OSError: the host has no processes, descriptors or memory left.
@@ -64,7 +67,7 @@ class Loader:
                 self._channel.close()
                 raise
             if self._pid == 0:
-                _run_loader(child_channel, read, parent)
+                _run_loader(child_channel, read, outputs, parent)
 
     def request(self, micro_batch: MicroBatch) -> None:
         """Queue a request for a micro-batch."""
@@ -147,21 +150,24 @@ class _Reply(NamedTuple):
 # -- the loader process --------------------------------------------------------------------------
 
 
-def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
+def _run_loader(
+    channel: socket.socket, read: Read, outputs: Collection[int], parent: int
+) -> NoReturn:
     """Serve requests until the worker exits or kills this process."""
     try:
         die_with_parent(parent)
         gc.freeze()  # a collection would copy all pages that are shared with the worker
         proc_files.set_oom_score(_OOM_SCORE)
         release_inherited_snapshots()
-        _reopen_files()
+        files = InheritedFiles(kept=(channel.fileno(), *outputs))
+        channel.settimeout(None)  # a script may have set a default
         threadpoolctl.threadpool_limits(1)
         if sys.modules.get("torch") is not None:
             import torch  # noqa: PLC0415 - optional
 
             torch.set_num_threads(1)
         while packet := channel.recv(_REQUEST.size):
-            _read_one(channel, read, MicroBatch(*_REQUEST.unpack(packet)))
+            _read_one(channel, read, files, MicroBatch(*_REQUEST.unpack(packet)))
     except ConnectionError:
         pass
     except BaseException:  # noqa: BLE001 - the fork must not return to the worker's code
@@ -170,30 +176,16 @@ def _run_loader(channel: socket.socket, read: Read, parent: int) -> NoReturn:
         os._exit(0)
 
 
-def _read_one(channel: socket.socket, read: Read, micro_batch: MicroBatch) -> None:
+def _read_one(
+    channel: socket.socket, read: Read, files: InheritedFiles, micro_batch: MicroBatch
+) -> None:
     try:
-        descriptor = batch_memory.write(read(micro_batch))
+        reply = _Reply("read", [batch_memory.write(read(micro_batch))])
     except Exception as error:  # noqa: BLE001 - the worker retries after any error
-        message = f"{type(error).__name__}: {error}".encode(errors="replace")[:_MESSAGE_BYTES]
-        channel.send(message)
-        return
-    try:
-        socket.send_fds(channel, [b"read"], [descriptor])
-    finally:
-        os.close(descriptor)
-
-
-def _reopen_files() -> None:
-    """Reopen all regular files, because inherited descriptors share their file offset.
-
-    Otherwise two processes that read samples from one file would get each other's bytes.
-    """
-    for number in proc_files.open_descriptors():
-        with suppress(OSError):  # the listing's own descriptor is already closed
-            if not stat.S_ISREG(os.fstat(number).st_mode):
-                continue
-            flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
-            reopened = os.open(proc_files.descriptor_path(number), flags | os.O_CLOEXEC)
-            os.lseek(reopened, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
-            os.dup2(reopened, number, inheritable=False)
-            os.close(reopened)
+        reply = _Reply(f"{type(error).__name__}: {error}", [])
+    if files.has_used_placeholder():
+        reply.close()
+        reply = _Reply(_INHERITED_CONNECTION, [])
+    message = reply.message.encode(errors="replace")[:_MESSAGE_BYTES]
+    socket.send_fds(channel, [message], reply.descriptors)
+    reply.close()

@@ -13,7 +13,7 @@ Rules:
 
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -44,14 +44,15 @@ excluded as a possible outlier."""
 class LoaderPool:
     """Implements :class:`greedw_p2p.compute.programs.reading.Reader`."""
 
-    def __init__(self, read: Read, max_loaders: int) -> None:
-        """Initialize a pool of up to ``max_loaders`` loaders. ``read`` must work in any process."""
+    def __init__(self, read: Read, max_loaders: int, outputs: Collection[int] = ()) -> None:
+        """``read`` must work in any process. Loaders keep the descriptors in ``outputs`` open."""
+        self._outputs = outputs
         self._read = read
         self._max_loaders = max_loaders
         self._loaders: list[Loader] = []
         self._slowest_read_s = 0.0
         self._waits_ns: list[int] = []
-        self._worked_ns = 0
+        self._checked_ns = time.perf_counter_ns()
 
     def batches(
         self, requested: Sequence[MicroBatch], upcoming: Iterable[MicroBatch]
@@ -59,13 +60,14 @@ class LoaderPool:
         """Yield the requested micro-batches in order, while loaders prefetch the following ones."""
         read_order = [*requested, *islice(upcoming, _DEPTH * self._max_loaders)]
         for position, micro_batch in enumerate(requested):
+            self._add_loader_if_worthwhile()
             started_ns = time.perf_counter_ns()
             self._prefetch(read_order[position : position + 1 + _DEPTH * len(self._loaders)])
             batch = self._batch(micro_batch)
-            ready_ns = time.perf_counter_ns()
+            # A caller need not resume this generator after its last micro-batch.
+            self._waits_ns.append(time.perf_counter_ns() - started_ns)
             yield batch
             del batch  # free its memory before the next one arrives
-            self._record_timing(ready_ns - started_ns, time.perf_counter_ns() - ready_ns)
 
     def close(self) -> None:
         """Kill all loaders, and start no more."""
@@ -120,20 +122,19 @@ class LoaderPool:
                 return
             least_busy.request(micro_batch)
 
-    def _record_timing(self, wait_ns: int, worked_ns: int) -> None:
-        """Record a micro-batch's timing, and start another loader if that is worthwhile."""
-        self._waits_ns.append(wait_ns)
-        self._worked_ns += worked_ns
+    def _add_loader_if_worthwhile(self) -> None:
         count = len(self._waits_ns)
         if count < _CHECK_INTERVAL + 2 * len(self._loaders):
             return
-        wait_ns, worked_ns = sum(self._waits_ns) - max(self._waits_ns), self._worked_ns
-        self._waits_ns, self._worked_ns = [], 0
-        if wait_ns < _WAIT_FRACTION_MIN * (wait_ns + worked_ns) or wait_ns < _WAIT_NS_MIN * count:
+        now_ns, longest_ns = time.perf_counter_ns(), max(self._waits_ns)
+        wait_ns = sum(self._waits_ns) - longest_ns
+        elapsed_ns = now_ns - self._checked_ns - longest_ns
+        self._waits_ns, self._checked_ns = [], now_ns
+        if wait_ns < _WAIT_FRACTION_MIN * elapsed_ns or wait_ns < _WAIT_NS_MIN * count:
             return
         if len(self._loaders) < self._max_loaders:
             try:
-                self._loaders.append(Loader(self._read))
+                self._loaders.append(Loader(self._read, self._outputs))
             except OSError as error:
                 self._max_loaders = len(self._loaders)
                 _print(f"cannot start a loader: {error.strerror}")
