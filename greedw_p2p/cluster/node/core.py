@@ -164,7 +164,11 @@ class Node:
         self._final_state = FinalStateTransfer(self._context, self._checkpointing)
         send_heartbeat = self._connections.send_heartbeat
         self._catch_up = StateCatchUp(
-            self._context, self._voting, self._final_state, send_heartbeat
+            self._context,
+            self._voting,
+            self._final_state,
+            self._submission.installations,
+            send_heartbeat,
         )
         self._release = DeviceRelease(
             self._context,

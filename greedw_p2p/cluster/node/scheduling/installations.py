@@ -72,6 +72,8 @@ class Installations:
         me, config = self._context.id, self._context.config
         members = () if config is None else config.ids
         texts = event.activity[:TEXT_CHARS_MAX], event.failure[:TEXT_CHARS_MAX]
+        if event.activity == DEVICE_WAIT:  # a joining node chooses the source of its state by it
+            members = tuple(peer.member.id for peer in self._context.peers.all())
         recipients = members if me in members else (*members, me)
         status = InstallStatus(event.job, *texts, event.diagnosis, event.whole_run)
         self._context.out.send_all(recipients, status)
@@ -117,6 +119,11 @@ class Installations:
         """Return the members that load a job only after a whole run, each with that run."""
         reports = sorted(self._whole_runs.items())
         return {member: run for (of, member), (run, _) in reports if of == job}
+
+    def waiting_members(self, job: JobId) -> list[MemberId]:
+        """Return the members whose workers wait until a script has ended its turn."""
+        reports = sorted(self._activities.items())
+        return [member for (of, member), (text, _) in reports if (of, text) == (job, DEVICE_WAIT)]
 
     def describe_progress(self, job: JobId) -> str:
         """Describe the installations for a job; empty if there are none."""

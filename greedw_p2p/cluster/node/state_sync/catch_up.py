@@ -27,6 +27,9 @@ starts from a checkpoint. Rules:
    worker, which may be the last holder. Such a node is asked after those that compute.
 9. A member that has the state and has only missed rounds fetches their results, with a hold only if
    that shortens the job (``lag.py``).
+10. While a script evaluates, its worker can neither apply a round nor write a snapshot, and members
+    that take its parameters cannot apply that round either. Any other holder is preferred to such a
+    *delayed* one. Without one, the request does not time out, because the rounds wait too.
 """
 
 from collections.abc import Callable
@@ -34,12 +37,13 @@ from dataclasses import dataclass
 
 from greedw_p2p.cluster.log.checkpoint import Checkpoint, snapshot_error
 from greedw_p2p.cluster.log.ledger import Ledger
-from greedw_p2p.cluster.node.consensus.holds import hold_limit_us
+from greedw_p2p.cluster.node.consensus.holds import LIMIT_US_MIN, hold_limit_us
 from greedw_p2p.cluster.node.consensus.voting import Voting
 from greedw_p2p.cluster.node.context import Context
 from greedw_p2p.cluster.node.effects import InstallState, KeepState, LoadJob, Severity
 from greedw_p2p.cluster.node.events import JobLoaded, StateInstalled, StateNotInstalled
 from greedw_p2p.cluster.node.peers.reachability import nearest_first
+from greedw_p2p.cluster.node.scheduling.installations import Installations
 from greedw_p2p.cluster.node.state_sync.final_state import FinalStateTransfer
 from greedw_p2p.cluster.node.state_sync.lag import Lag
 from greedw_p2p.description.progress import JobState
@@ -117,6 +121,7 @@ class StateCatchUp:
         context: Context,
         voting: Voting,
         final_state: FinalStateTransfer,
+        installations: Installations,
         send_heartbeat: Callable[[MemberId], None],
     ) -> None:
         self._context = context
@@ -124,6 +129,7 @@ class StateCatchUp:
         self._final_state = final_state
         """Handles state transfers once the job has ended."""
 
+        self._installations = installations
         self._send_heartbeat = send_heartbeat
         """Callback that sends a heartbeat immediately."""
 
@@ -191,14 +197,9 @@ class StateCatchUp:
         request, transfer = self._request, self._transfer
         if transfer is None or context.progress != self._progress[0]:
             self._progress = context.progress, context.now_us
-        if request is not None and self._has_timed_out(request):
-            self._fail(request.holder, "it did not respond")
-        # If no other peer has the state, keep the transfer: its bytes may be the last copy.
-        others = [] if transfer is None or context.ledger is None else self._holders(context.ledger)
-        if transfer is not None and others and not context.peers.is_reachable(transfer.holder):
-            self._fail(transfer.holder, "it is no longer reachable")
-        elif transfer is not None and self._is_replaceable(transfer.holder, others):
-            self._fail(transfer.holder, "it has no worker to write the snapshot")
+        source = request or transfer
+        if source is not None and (reason := self._reason_to_give_up(source)):
+            self._fail(source.holder, reason)
         if self._is_following and context.ledger is not None:
             # Ask on every tick: the entries since the last tick may be the only missing ones.
             self._request_entries(context.leader, context.ledger)
@@ -390,31 +391,50 @@ class StateCatchUp:
         is_current = heartbeat.committed == ledger.index
         return not (has_ended and is_current) and context.now_us < wait.deadline_us
 
-    def _is_replaceable(self, holder: MemberId, others: list[MemberId]) -> bool:
-        """Return whether a holder has lost its worker, while an untried peer has one.
+    def _reason_to_give_up(self, source: _SnapshotRequest | _Transfer) -> str:
+        """Return why another holder should be asked; empty if this one may still deliver.
 
         A worker that hangs never writes the requested snapshot. A snapshot that is arriving stays
         valid, even if its holder has since gone on standby or fallen behind.
         """
-        if self._context.now_us - self._progress[1] < SNAPSHOT_TIMEOUT_TICKS * TICK_US:
-            return False
-
-        def is_capable(member: MemberId) -> bool:
-            peer = self._context.peers.get(member)
-            return peer is None or peer.heartbeat is None or peer.heartbeat.capable
-
-        untried = (member for member in others if member not in self._failed_holders)
-        return not is_capable(holder) and any(map(is_capable, untried))
+        context, holder = self._context, source.holder
+        holders = [] if context.ledger is None else self._holders(context.ledger)
+        untried = [member for member in holders if member not in self._failed_holders]
+        if isinstance(source, _SnapshotRequest):
+            if self._has_timed_out(source):
+                return "it did not respond"
+        # If no other peer has the state, keep the transfer: its bytes may be the last copy.
+        elif holders and not context.peers.is_reachable(holder):
+            return "it is no longer reachable"
+        elif context.now_us - self._progress[1] < SNAPSHOT_TIMEOUT_TICKS * TICK_US:
+            return ""
+        elif not self._is_capable(holder) and any(map(self._is_capable, untried)):
+            return "it has no worker to write the snapshot"
+        is_replaceable = self._is_delayed(holder) and not all(map(self._is_delayed, untried))
+        return "its worker waits for a script" if is_replaceable else ""
 
     def _has_timed_out(self, request: _SnapshotRequest) -> bool:
         """Return whether a holder has timed out. Computing the state extends its deadline."""
-        context = self._context
-        peer = context.peers.get(request.holder)
-        heartbeat = None if peer is None else peer.heartbeat
-        is_computing = heartbeat is not None and heartbeat.capable and not heartbeat.state
-        if is_computing and context.peers.is_reachable(request.holder):
+        context, holder = self._context, request.holder
+        if self._is_computing(holder) and context.peers.is_reachable(holder):
             request.deadline_us = context.now_us + SNAPSHOT_TIMEOUT_TICKS * TICK_US
+        if self._is_delayed(holder):
+            request.deadline_us_max = max(request.deadline_us_max, context.now_us + LIMIT_US_MIN)
         return context.now_us >= min(request.deadline_us, request.deadline_us_max)
+
+    def _is_capable(self, member: MemberId) -> bool:
+        peer = self._context.peers.get(member)
+        return peer is None or peer.heartbeat is None or peer.heartbeat.capable
+
+    def _is_computing(self, member: MemberId) -> bool:
+        peer = self._context.peers.get(member)
+        heartbeat = None if peer is None else peer.heartbeat
+        return heartbeat is not None and heartbeat.capable and not heartbeat.state
+
+    def _is_delayed(self, member: MemberId) -> bool:
+        """Return whether a holder may have no snapshot until a script ends its turn (rule 10)."""
+        waiting = [] if self._load is None else self._installations.waiting_members(self._load.job)
+        return member in waiting or (bool(waiting) and self._is_computing(member))
 
     def _record_commit(self, ledger: Ledger) -> None:
         now_us, last = self._context.now_us, self._last_commit
@@ -460,8 +480,8 @@ class StateCatchUp:
     def _holders(self, ledger: Ledger) -> list[MemberId]:
         """Return the peers whose state is at least as new as this node's log, nearest first.
 
-        Peers without a worker come later, because the next round makes their state stale. Peers
-        with a diverged state come last, because this node would have to discard it.
+        Peers without a worker come later, because the next round makes their state stale. Delayed
+        peers follow. Those with a diverged state come last, because it would be discarded.
         """
         context = self._context
         capable: list[MemberId] = []
@@ -478,7 +498,9 @@ class StateCatchUp:
                 holding.append(member)
         links, me = context.links, context.me.node
         holders = [*nearest_first(links, me, capable), *nearest_first(links, me, holding)]
-        return sorted(holders, key=lambda holder: self._has_diverged(holder, ledger))
+        return sorted(
+            holders, key=lambda one: (self._has_diverged(one, ledger), self._is_delayed(one))
+        )
 
     def _has_diverged(self, holder: MemberId, ledger: Ledger) -> bool:
         """Return whether a peer reports a state from which the next entry will not start."""
