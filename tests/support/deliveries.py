@@ -44,6 +44,7 @@ class Run:
             new_paths=tuple(map(bytes, named)),
             source_paths=(),
             absolute_paths={},
+            temporary_paths={},
             words=tuple(map(os.fsencode, words)),
         )
         self._project = project

@@ -10,11 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from greedw_cli.scripts.command.whole.outside_paths import argument_literals, source_literals
+from greedw_cli.scripts.command.whole.outside_paths import (
+    argument_literals,
+    source_literals,
+    temporary_places,
+)
 from greedw_daemon.cluster.state_files import remove_tree
 from tests.support.deliveries import contents, write
 from tests.whole_runs.conftest import DISK_BYTES, formed
 from tests.whole_runs.misbehavior import LEFT
+
+# ruff: noqa: S108
 
 NATIVE = "import os, sys\ndef native(path, text): os.system(f'printf {text} > {path}')\n"
 
@@ -29,21 +35,24 @@ def disks(tmp_path_factory):
         yield Path(mine), tmp_path_factory.mktemp("desks-disk")
 
 
-def give_other_disk(cluster, mine, theirs):
-    """Also give desk another home directory, so that it counts as another machine."""
-    desk, mount = cluster.daemons["desk"], shlex.join(["mount", "--bind", str(theirs), str(mine)])
+def give_other_disk(cluster, mine, theirs, name="desk"):
+    """Also give a node another home directory, so that it counts as another machine."""
+    desk, mount = cluster.daemons[name], shlex.join(["mount", "--bind", str(theirs), str(mine)])
     desk.prefix = ["unshare", "--mount", "sh", "-c", f'{mount} && exec "$@"', "sh"]
     (theirs / "home").mkdir(exist_ok=True)
     desk.environment["HOME"] = str(theirs / "home")
+    desk.environment["TORCH_HOME"] = str(mine / "disk")
     desk.kill()
-    cluster.start("desk")
+    cluster.start(name)
     cluster.wait_for_members(cluster.daemons)
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(fork, disks):
-    with formed() as cluster:
+    """desk and shed share their files, like two GPUs of one host."""
+    with formed("shed") as cluster:
         give_other_disk(cluster, *disks)
+        give_other_disk(cluster, *disks, "shed")
         yield cluster
 
 
@@ -74,7 +83,7 @@ def test_outputs_and_caches_are_found(source, words, outputs, caches):
 
 
 @pytest.mark.slow
-def test_results_arrive_without_the_files_of_other_programs(office, out):
+def test_results_arrive_without_the_hosts_earlier_files(office, out):
     mine, theirs = out
     write(theirs / "notes.txt", "old")
     write(theirs / "other/model.pt", "old")
@@ -90,8 +99,6 @@ def test_results_arrive_without_the_files_of_other_programs(office, out):
     for texts in (["first", "second"], ["third"]):
         runs = [save(office, "--detach", text).out.strip() for text in texts]
         office.reach(texts[0])
-        write(theirs / "notes.txt", "new")
-        write(theirs / "other/model.pt", "new")
         office.open(*texts)
         for run in runs:
             done = office.greedw("run", "--attach", run)
@@ -103,6 +110,186 @@ def test_results_arrive_without_the_files_of_other_programs(office, out):
         "scores.csv": "first\nsecond\nthird\n",
         **{f"{text}/weights": text for text in ("first", "second", "third")},
     }
+
+
+@pytest.mark.slow
+def test_native_results_arrive_from_any_depth_with_any_name(office, out, disks):
+    mine, theirs = out
+    for name in ("checkpoints/best.pt", "a/b/c/old", ".study/old", "data/sample"):
+        write(theirs / name, "old")
+    for number in range(10_000):
+        (theirs / f"data/{number}").touch()
+    (larger := disks[1] / "larger").mkdir()
+    (theirs / "linked").symlink_to(larger)
+    (theirs / "latest").symlink_to("checkpoints")
+    (larger / "loop").symlink_to(larger)
+    names = "checkpoints/best.pt", "tokenizer.json", "a/b/c/w", "new/d/w", "data/w", "linked/w"
+    Path("save.py").write_text(
+        f"{NATIVE}out = '{mine}'; os.system(f'mkdir -p {{out}}/new/d')\n"
+        f"for name in {names}: native(os.path.join(out, name), 'new')\n"
+        f"native('{mine}/.study/w', 'new')"
+    )
+    done = save(office, "any")
+    expected = dict.fromkeys((*names, ".study/w"), "new")
+    assert (done.code, contents(mine)) == (0, expected), done.err
+
+
+@pytest.mark.slow
+def test_native_result_in_a_named_hidden_directory_arrives(office, out):
+    mine, theirs = out
+    (theirs / ".study").mkdir(parents=True)
+    Path("save.py").write_text(f"{NATIVE}native('{mine}/.study/model', 'new')")
+    done = save(office, "any")
+    assert (done.code, contents(mine)) == (0, {".study/model": "new"}), done.err
+
+
+@pytest.mark.slow
+def test_result_arrives_from_a_disk_that_is_also_a_librarys_cache(office, disks):
+    mine, theirs = (disk / "disk" for disk in disks)
+    write(theirs / "hub/weights", "old")
+    Path("save.py").write_text(
+        f"{NATIVE}os.chdir('{mine}'); native('model', 'new'); native('hub/weights', 'new')"
+    )
+    done = save(office, "any")
+    assert (done.code, contents(mine)) == (0, {"model": "new"}), done.err
+
+
+GATE = "import runpy; name = sys.argv[1]\ndef gate(): runpy.run_path('train.py')\n"
+GATE += "sys.argv[1] = f'gate({name!r})'\n"
+
+
+def start_both(office):
+    """Start save.py on two devices that share their files, and return the runs at their gates."""
+    runs = {}
+    for name, device in (("first", "desk"), ("second", "shed")):
+        runs[name] = save(office, "--detach", name, on=device).out.strip()
+        office.reach(name)
+    return runs
+
+
+def finish(office, runs, name):
+    office.open(name)
+    return office.greedw("run", "--attach", runs[name])
+
+
+@pytest.mark.slow
+def test_parallel_runs_return_only_their_own_directories(office, out):
+    mine, theirs = out
+    theirs.mkdir()
+    Path("save.py").write_text(
+        f"{NATIVE}{GATE}out = '{mine}'; os.makedirs(own := f'{{out}}/{{name}}')\n"
+        "os.path.isdir(out + '/all') or os.mkdir(out + '/all')\n"
+        "native(own + '/best', 'early'); gate(); native(own + '/best', os.getcwd() + '/late')\n"
+        "native(f'{out}/all/{name}', name)"
+    )
+    runs, expected = start_both(office), {}
+    for name in runs:
+        done = finish(office, runs, name)
+        expected |= {f"{name}/best": f"{Path.cwd()}/late", f"all/{name}": name}
+        assert (done.code, contents(mine)) == (0, expected), done.err
+
+
+@pytest.mark.slow
+def test_parallel_runs_fail_if_they_read_a_file_that_both_have_written(office, out):
+    mine, theirs = out
+    theirs.mkdir()
+    Path("save.py").write_text(
+        f"{NATIVE}{GATE}best = os.path.join('{mine}', 'best')\n"
+        "open(best, 'w').write(name); gate(); print(open(best).read())"
+    )
+    runs = start_both(office)
+    for name in runs:
+        done = finish(office, runs, name)
+        assert (done.code, f"read {mine}/best, which a parallel" in done.err) == (1, True), done.err
+
+
+@pytest.mark.slow
+def test_parallel_runs_may_share_a_table_and_a_file_that_neither_reads(office, out):
+    mine, theirs = out
+    theirs.mkdir()
+    Path("save.py").write_text(
+        f"{NATIVE}{GATE}os.chdir('{mine}'); open('plot', 'w').write('equal')\n"
+        "with open('scores.csv', 'a') as table: print(name, file=table)\n"
+        "open('scores.csv').read(); os.chdir(os.path.dirname(__file__)); gate()"
+    )
+    runs = start_both(office)
+    for name in runs:
+        done = finish(office, runs, name)
+        assert done.code == 0, done.err
+    assert contents(mine) == {"plot": "equal", "scores.csv": "first\nsecond\n"}
+
+
+@pytest.fixture(params=["/tmp", "/var/tmp", "/dev/shm"])
+def temporary(request):
+    """Return a path that does not exist."""
+    path = Path(request.param, f"greedw-test-{os.urandom(6).hex()}")
+    yield path
+    for one in path.parent.glob(f"{path.name}*"):
+        remove_tree(one)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("inner", ["", "/models/best"], ids=["file", "directory"])
+def test_parallel_runs_have_their_own_temporary_files(office, temporary, inner):
+    """The second sweep finds the files of the first."""
+    best = f"{temporary}{inner}"
+    Path("save.py").write_text(
+        f"{NATIVE}{GATE}import tempfile; other = tempfile.gettempdir() + '/best'\n"
+        f"best = '{best}'; os.makedirs(os.path.dirname(best), exist_ok=True)\n"
+        "native(best, name); native(other, name); gate(); os.makedirs(name, exist_ok=True)\n"
+        f"os.system(f'cp {best} {{name}}/copied')\n"
+        "open(name + '/read', 'w').write(open(best).read() + open(other).read()); os.remove(other)"
+    )
+    for _ in range(2):
+        for path in office.gates.iterdir():
+            path.unlink()
+        runs = start_both(office)
+        for name in runs:
+            done = finish(office, runs, name)
+            assert done.code == 0, done.err
+            assert contents(Path(name)) == {"copied": name, "read": name * 2}
+            assert Path(best).read_text() == name
+            remove_tree(Path(name))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("temporary", ["/tmp"], indirect=True)
+def test_later_run_finds_a_temporary_file_also_through_a_shell(office, temporary):
+    Path("save.py").write_text(
+        f"import os; open('{temporary}', 'a').write('x'); open('{temporary}' + '.old', 'w')\n"
+        f"os.makedirs('out', exist_ok=True); assert not os.system('cp {temporary} out/copy')"
+    )
+    for text, device in (("x", "desk"), ("xx", "shed")):
+        done = save(office, "any", on=device)
+        assert done.code == 0, done.err
+        assert (Path("out/copy").read_text(), temporary.read_text()) == (text, text)
+
+
+@pytest.mark.slow
+def test_parallel_runs_fail_if_they_share_a_temporary_file_with_a_computed_name(office, temporary):
+    Path("save.py").write_text(
+        f"{NATIVE}{GATE}best = os.path.join('{temporary.parent}', '{temporary.name}')\n"
+        "open(best, 'w').write(name); gate(); print(open(best).read())"
+    )
+    runs = start_both(office)
+    office.open(*runs)
+    for name in runs:
+        done = finish(office, runs, name)
+        assert (done.code, f"read {temporary}, which a parallel" in done.err) == (1, True), done.err
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("/tmp/greedw-absent/a/best.pt", ["/tmp/greedw-absent"]),
+        ("/dev/shm/greedw-block", ["/dev/shm/greedw-block"]),
+        ("/srv/greedw-absent", []),
+        ("/tmp/work/best.pt", []),
+        *((f"/tmp/{name}", []) for name in ("a.sock", "gpu.lock", "a.pid", "hf_cache/a", ".X11")),
+    ],
+)
+def test_only_temporary_files_of_the_run_itself_are_private(path, expected):
+    assert temporary_places([path], "/tmp/work/project") == expected
 
 
 @pytest.mark.slow

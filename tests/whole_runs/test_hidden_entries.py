@@ -153,6 +153,53 @@ def test_result_in_an_unnamed_hidden_entry_fails_the_run_and_its_remedy_works(of
     assert [path.read_text() for path in home.glob(".runs/*/model")] == ["model"]
 
 
+SAVES = {
+    "computed": "write(Path.home() / '.CONFIG/COMPUTED/SCORES'.lower(), 'new')",
+    "native": "top = os.path.expanduser('~/.config/native')\n"
+    "os.system(f'mkdir -p {top}; printf new > {top}/scores')",
+    "library": "top = Path.home() / '.config' / 'library'\n"
+    + LIBRARY.format("write(top / 'scores', 'new')"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", SAVES)
+def test_scripts_own_setting_is_staged_and_fails_the_run_and_its_remedies_work(
+    office, home, theirs, way
+):
+    name = f".config/{way}/scores"
+    other = LIBRARY.format("write(Path.home() / '.CONFIG/HUB/A'.lower(), 'a setting')")
+    with Path("train.py").open("a") as script:
+        print(SAVES[way], other, sep="\n", file=script)
+    done = office.run("pass")
+    assert (done.code, contents(home), (theirs / name).exists()) == (1, {}, False), done.err
+    (staged,) = Path("greedw-runs").glob(f"*/outside{home}")
+    assert contents(staged) == {name: "new"}
+    Path(".greedwignore").write_text(f"~/.config/{way}")
+    finished(office.run("pass"))
+    Path(".greedwignore").unlink()
+    command, option = re.search(r"For later runs: (.*), and add (--with \S+)\.", done.err).groups()
+    subprocess.run(shlex.split(command), check=True, timeout=60)
+    finished(office.run("pass", *shlex.split(option)))
+    assert contents(home)[name] == "new"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("entry", [".config/large", ".local/share/large", ".large"])
+def test_scripts_own_file_in_a_hidden_entry_of_the_host_fails_the_run(office, home, theirs, entry):
+    write(theirs / entry / "program", "x" * 10**6)
+    done = office.run(f"write(Path.home() / {entry!r} / 'scores', 'new')")
+    assert (done.code, f"~/{entry}/scores stays on that machine" in done.err) == (1, True), done.err
+
+
+@pytest.mark.slow
+def test_scripts_own_caches_stay_on_the_host(office, home, theirs):
+    names = ".cache/study/features", ".local/bin/tool"
+    finished(office.run(f"for name in {names}: write(Path.home() / name, 'new')"))
+    finished(office.run(f"for name in {names}: write(Path.home() / name, 'newer')"))
+    assert ([(theirs / name).read_text() for name in names], contents(home)) == (["newer"] * 2, {})
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_wanted", [True, False])
 def test_result_in_an_unnamed_entry_of_the_host_fails_the_run_and_its_remedies_work(

@@ -69,6 +69,11 @@ def directory_identity(path: str) -> bytes | None:
     return f"{disk} {status.st_ino}".encode()
 
 
+def has_identity(path: str, identity: bytes) -> bool:
+    """Return whether a path, or one of its directories, has a ``directory_identity``."""
+    return identity in map(directory_identity, (path, *map(str, Path(path).parents)))
+
+
 def read_unnoticed(path: bytes, offset: int, nbytes: int) -> bytes:
     """Return a range of an own file, and keep its access time; raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NOATIME | os.O_CLOEXEC)

@@ -32,6 +32,7 @@ import fcntl
 import hashlib
 import os
 import stat
+import tempfile
 from pathlib import Path
 from typing import Final, Self
 
@@ -187,6 +188,9 @@ class HostedFiles:
         self.baseline: Final = path / "baseline"
         self.inherited: Final = path / "inherited"
         self.use_log: Final = path / "uses"
+        self.parallel_writes: Final = path / "parallel"
+        """Gets the written paths of each other attempt that ends while the command runs."""
+
         self.log: Final = path / "log"
         self.stop_request: Final = path / "stop"
         self.only_results: Final = path / "only-results"
@@ -219,6 +223,11 @@ class HostedFiles:
         identity = os.fsencode(self.run.suffix) + project
         key = f"copy-{hashlib.blake2b(identity, digest_size=_KEY_BYTES).hexdigest()}"
         return ProjectCopy((self.state_dir / project_copy_entry(key)).parent)
+
+    def temporary_directory(self) -> Path:
+        """Return the ``TMPDIR`` of this device's runs. A socket's path in it must be short."""
+        key = hashlib.blake2b(bytes(self.state_dir), digest_size=_KEY_BYTES).hexdigest()
+        return Path(tempfile.gettempdir(), f"greedw-{key}")
 
     def interrupt_request(self, number: int) -> Path:
         """Return the file that asks for one SIGINT. An empty file needs no free block."""

@@ -62,11 +62,21 @@ def is_cache(inner: str) -> bool:
 
 
 def may_be_result(inner: str) -> bool:
-    """Return whether a path may come home. A host must not change the user's own settings."""
-    if not inner.startswith("."):
-        return True
-    is_setting = _SETTING.match(inner) or is_for_credentials(inner)
-    return not (is_setting or is_cache(inner) or inner.rstrip(os.sep) in GENERAL_DIRECTORIES)
+    """Return whether a path may take effect at home. A host must not change the user's settings."""
+    return may_be_staged(inner) and not _SETTING.match(inner)
+
+
+def is_setting(inner: str) -> bool:
+    """Return whether a path may leave the host, but must stay staged."""
+    return may_be_staged(inner) and not may_be_result(inner)
+
+
+def may_be_staged(inner: str) -> bool:
+    """Return whether a path may leave the host."""
+    is_general = inner.rstrip(os.sep) in GENERAL_DIRECTORIES
+    return not inner.startswith(".") or not (
+        is_general or is_cache(inner) or is_for_credentials(inner)
+    )
 
 
 def is_for_credentials(inner: str) -> bool:

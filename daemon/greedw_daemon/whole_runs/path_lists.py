@@ -237,6 +237,9 @@ class WholeCommand(Record, frozen=True):
         home_identity: that of the user's home directory.
         host_paths: the absolute paths that the user leaves to the host: caches, ignored paths, and
             those at which the user cannot create files.
+        temporary_paths: those of ``places`` and ``new_paths`` that are in a temporary directory and
+            that only the source names, each with the ``directory_identity`` of its parent.
+        named_settings: the settings in the home directory that the source names.
     """
 
     project: bytes
@@ -267,6 +270,8 @@ class WholeCommand(Record, frozen=True):
     absolute_paths: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
     home_identity: bytes = b""
     host_paths: tuple[bytes, ...] = ()
+    temporary_paths: dict[bytes, bytes] = msgspec.field(default_factory=dict[bytes, bytes])
+    named_settings: tuple[bytes, ...] = ()
 
     @property
     def is_watched(self) -> bool:

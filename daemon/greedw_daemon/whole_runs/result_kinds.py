@@ -14,7 +14,7 @@ from greedw_p2p.compute.shipping.file_layout import is_within
 from greedw_p2p.compute.shipping.manifest import DataStream, FileContent, new_hash
 from greedw_p2p.record import DIGEST_BYTES
 
-TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp")  # noqa: S108 - they are only compared
+TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - they are only compared
 SOURCE_NAME: Final = re.compile(
     r".*\.(py[ciwx]?|pxd|so|ipynb|(ba|z)?sh|sbatch|slurm|c|cc|cpp|cuh?|h|hpp|r|jl|rs|go|lua)"
     r"|(GNU)?makefile|dockerfile|pyproject\.toml|setup\.cfg|requirements.*\.txt|\.envrc",

@@ -169,6 +169,8 @@ class _AttemptSupervisor:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         with suppress(OSError):
             files.collecting.touch()
+        with suppress(OSError):  # later runs may use its files
+            files.temporary_directory().rmdir()
         self._space.release_for_list()
         collector = ResultCollector(files, self._command, self._project)
         if not files.collected.exists():

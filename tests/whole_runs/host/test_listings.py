@@ -1,4 +1,4 @@
-"""Python's directory listings on a host have the order of home."""
+"""Python's directory listings and change times on a host have the order of home."""
 
 import ast
 import os
@@ -34,6 +34,38 @@ for names in (
     print(*names)
 assert shutil.rmtree.avoids_symlink_attacks
 """
+CHANGE_TIMES = """\
+import glob, os, pathlib, pickle, shutil
+def by_descriptor(path):
+    return os.fstat(os.open(path, os.O_RDONLY)).st_ctime
+def names(paths, key):
+    print(*(os.path.basename(path) for path in sorted(paths, key=key)))
+for top in ("data", "files"):
+    for key in (
+        os.path.getctime,
+        by_descriptor,
+        lambda path: os.lstat(os.fsencode(path)).st_ctime_ns,
+        lambda path: pickle.loads(pickle.dumps(os.stat))(os.path.abspath(path))[9],
+        lambda path: os.stat(os.path.basename(path), dir_fd=os.open(top, os.O_RDONLY)).st_ctime,
+        lambda path: pathlib.Path(path).stat().st_ctime,
+    ):
+        names(glob.glob(top + "/*"), key)
+    names(pathlib.Path(top).iterdir(), lambda path: path.lstat().st_ctime)
+    names(os.scandir(top), lambda entry: entry.stat().st_ctime)
+assert all(isinstance(entry, os.DirEntry) and entry.is_dir() for entry in os.scandir("data"))
+shutil.copytree("files", "copied")
+assert os.path.getctime("copied/iris") > os.path.getmtime("copied/iris") + 1000
+shutil.rmtree("copied")
+"""
+
+
+def write_checkpoints():
+    """Make the modification times follow ``CLASSES``, and the change times their names."""
+    Path("files").mkdir()
+    for name in sorted(CLASSES):
+        Path("files", name).write_text(f"{Path.cwd()}/data")
+        for top in ("data", "files"):
+            os.utime(Path(top, name), (0, 1000 + CLASSES.index(name)))
 
 
 @pytest.fixture
@@ -62,6 +94,18 @@ def hooked(tmp_path):
 def test_every_kind_of_listing_has_the_recorded_order(hooked, is_other):
     python = other_python()[0] if is_other else sys.executable
     assert hooked(LISTINGS, python) == {" ".join(CLASSES)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_other", [False, True], ids=["own Python", "other Python"])
+def test_unchanged_copies_have_their_modification_time_as_change_time(
+    hooked, tmp_path, monkeypatch, is_other
+):
+    monkeypatch.chdir(tmp_path / "project")
+    write_checkpoints()
+    (tmp_path / "listings").touch()
+    python = other_python()[0] if is_other else sys.executable
+    assert hooked(CHANGE_TIMES, python) == {" ".join(CLASSES)}
 
 
 def test_new_entries_come_last_and_removed_ones_are_absent(hooked):
@@ -100,3 +144,19 @@ def test_run_has_the_order_of_home_also_behind_a_shell(office, memory_project):
     for words in (["listings.py"], ["sh", "-c", "PYTHONPATH=. python listings.py"]):
         done = office.greedw("run", "--on", "desk", *words)
         assert (done.code, set(done.out.splitlines())) == (0, {expected}), done.err
+
+
+@pytest.mark.slow
+def test_change_times_have_the_order_of_writing_in_runs_and_in_their_results(office):
+    for name in CLASSES:
+        Path("data", name).mkdir(parents=True)
+    write_checkpoints()
+    Path("times.py").write_text(CHANGE_TIMES)
+    for _ in range(2):  # the second run reuses the copies
+        done = office.greedw("run", "--on", "desk", "times.py")
+        assert (done.code, set(done.out.splitlines())) == (0, {" ".join(CLASSES)}), done.err
+    done = office.run(f"for name in {CLASSES}: write(f'new/{{name}}/a', ''); time.sleep(0.02)")
+    assert done.code == 0, done.err
+    for pattern, depth in (("*", -1), ("*/a", -2)):
+        paths = sorted(sorted(Path("new").glob(pattern)), key=os.path.getctime)
+        assert [path.parts[depth] for path in paths] == CLASSES

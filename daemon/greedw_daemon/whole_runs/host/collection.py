@@ -30,6 +30,7 @@ from greedw_daemon.whole_runs.host.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.host.host_files import HostFiles
 from greedw_daemon.whole_runs.host.inheritance import starting_files, with_history
 from greedw_daemon.whole_runs.host.input_watch import UsedPathSearch
+from greedw_daemon.whole_runs.host.parallel_writes import ParallelWrites
 from greedw_daemon.whole_runs.host.translation import PathTranslator
 from greedw_daemon.whole_runs.host.workspace import Baseline, UnfinishedFiles, move_tree
 from greedw_daemon.whole_runs.host.write_log import LoggedWrites, read_write_log
@@ -220,12 +221,16 @@ class ResultCollector:
     def _collect_outside(self, writes: LoggedWrites) -> None:
         started_ns = self._files.baseline.stat().st_mtime_ns
         outside = self._outside
+        parallel = ParallelWrites()
+        with outside.noting_problem("the writes of its parallel runs"):
+            parallel.exchange(self._files, writes)
+        outside.check_shared(parallel)
         with outside.noting_problem("its home directory"):
             self._home.remove_own_entries(outside, self._submitted, writes)
         with outside.noting_problem("its results in the host's home directory"):
-            self._home.collect_own_files(outside, writes, started_ns)
+            self._home.collect_own_files(outside, writes, parallel, started_ns)
         with outside.noting_problem("its results at absolute paths"):
-            outside.collect_absolute_paths(writes, started_ns)
+            outside.collect_absolute_paths(writes, parallel, started_ns)
         with outside.noting_problem("its results outside the project"):
             outside.copy_results()
 

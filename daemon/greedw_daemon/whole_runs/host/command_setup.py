@@ -1,5 +1,6 @@
 """The arguments, the variables and the programs with which a host starts a command."""
 
+import errno
 import os
 import secrets
 import shlex
@@ -103,7 +104,7 @@ class CommandSetup:
         return [local if os.path.isfile(local) else first, *rest]
 
     def variables(self, launch: LaunchSettings, python: str, base: str) -> dict[str, str]:
-        """Return the command's environment variables."""
+        """Return the command's environment variables; raises OSError."""
         given = {
             name: self._paths.to_copy(os.fsdecode(value), is_quoted=True)
             for name, value in launch.variables.items()
@@ -111,6 +112,8 @@ class CommandSetup:
         variables = dict(os.environ)
         if Path(variables.get("VIRTUAL_ENV", os.sep)) != Path(python).parent.parent:
             variables.pop("VIRTUAL_ENV", None)  # installers would change the daemon's environment
+        if self._command.training is None:
+            variables["TMPDIR"] = _own_directory(self._files.temporary_directory())
         variables = with_start_variables(variables, given)
         modules = [self._paths.root + os.fsdecode(one) for one in self._command.search_path]
         if (metadata := self._program / METADATA_DIRECTORY).exists():
@@ -172,3 +175,10 @@ class CommandSetup:
         home = HomeDirectory(self._files, self._paths.root, self._command)
         places.update(home.named_directories())
         return tuple(sorted(os.fsencode(one) for one in places if is_within(one, self._paths.root)))
+
+
+def _own_directory(path: Path) -> str:
+    path.mkdir(0o700, exist_ok=True)
+    if path.lstat().st_uid != os.geteuid():
+        raise OSError(errno.EACCES, "another user has created its temporary directory", str(path))
+    return str(path)

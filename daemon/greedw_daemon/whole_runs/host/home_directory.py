@@ -9,15 +9,15 @@ All methods block.
 """
 
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
-from greedw_daemon.store.project_copies import excess_in
 from greedw_daemon.system.file_systems import ChangeTimes, change_times_at, directory_identity
 from greedw_daemon.whole_runs import hidden_entries
 from greedw_daemon.whole_runs.directories import HostedFiles
-from greedw_daemon.whole_runs.host.host_files import HostFiles, is_written
+from greedw_daemon.whole_runs.host.host_files import HostFiles, paths_in
+from greedw_daemon.whole_runs.host.parallel_writes import ParallelWrites
 from greedw_daemon.whole_runs.host.private_settings import PrivateSettings
 from greedw_daemon.whole_runs.host.write_log import LoggedWrites, create_write_log
 from greedw_daemon.whole_runs.path_lists import WholeCommand
@@ -44,6 +44,7 @@ class HomeDirectory:
         self._sent = set(map(os.fsdecode, command.places.values()))
         named = set(map(os.fsdecode, command.source_paths))
         self._named = [name for name in named if self._is_inner(name)]
+        self._left = set(filter(self._is_inner, map(os.fsdecode, command.host_paths)))
         self._outputs = {*self._sent, *named, *map(os.fsdecode, command.new_paths)}
         inner = set(map(self._inner, self._named))
         self._settings = PrivateSettings(files.path, self._own, root + self._home, inner)
@@ -79,7 +80,7 @@ class HomeDirectory:
         """Return the sizes of the host's files to which the command may append."""
         sizes: dict[bytes, int] = {}
         for top in map(self._own_path, self._named):
-            for path in (one for one in _paths_in(top) if one == top or has_table_suffix(one)):
+            for path in (one for one in paths_in(top) if one == top or has_table_suffix(one)):
                 with suppress(OSError):
                     sizes[os.fsencode(self._name_of(path))] = os.path.getsize(path)
         return sizes
@@ -96,10 +97,7 @@ class HomeDirectory:
                     os.unlink(self._root + path)
                 elif os.fsencode(path) not in submitted and self._belongs_to_tools(path):
                     self._settings.take(self._inner(path))
-        prefix = f"{self._root}{self._home}/"
-        written = (one.removeprefix(prefix) for one in writes.by_script if one.startswith(prefix))
-        entries = set(map(hidden_entries.entry_of, written))
-        self._settings.close(set(filter(hidden_entries.may_be_result, entries)), host)
+        self._settings.close(self._own_entries(writes), host)
         for name in reversed(directories):
             if self._inner(name).startswith(".") and os.fsencode(name) not in submitted:
                 with suppress(OSError):  # it has a result
@@ -108,11 +106,13 @@ class HomeDirectory:
             if os.fsencode(name) in submitted and os.path.isdir(self._own_path(name)):
                 os.makedirs(self._root + name, exist_ok=True)
 
-    def collect_own_files(self, host: HostFiles, writes: LoggedWrites, started_ns: int) -> None:
+    def collect_own_files(
+        self, host: HostFiles, writes: LoggedWrites, parallel: ParallelWrites, started_ns: int
+    ) -> None:
         """Add the results in the host's named entries, and check the others; raises OSError."""
         is_users_own = directory_identity(self._own) == self._command.home_identity
         for top in map(self._own_path, self._named):
-            for own in (one for one in _paths_in(top) if is_written(one, started_ns)):
+            for own in host.written_below(top, parallel, started_ns):
                 name = self._name_of(own)
                 if is_users_own:
                     host.remove_root(own)
@@ -122,13 +122,20 @@ class HomeDirectory:
                     host.add_result(own, name)
         if is_users_own and change_times_at(self._own) is not ChangeTimes.CURRENT_WHEN_OPENED:
             return  # this is the user's own machine, because the disk is no network file system
-        left = (one for one in map(os.fsdecode, self._command.host_paths) if self._is_inner(one))
-        known = [self._own] if is_users_own else map(self._own_path, (*self._named, *left))
-        host.check_unnamed(dict(self._own_writes(writes)), known, started_ns)
+        known = [self._own] if is_users_own else map(self._own_path, (*self._named, *self._left))
+        by_script = dict(self._own_writes(writes.by_script))
+        host.check_unnamed(dict(self._own_writes(writes.sizes)), by_script, known, started_ns)
 
-    def _own_writes(self, writes: LoggedWrites) -> Iterator[tuple[str, str]]:
+    def _own_entries(self, writes: LoggedWrites) -> set[str]:
+        """Return the hidden entries that the source names, or that the script's own code writes."""
+        written = (one.removeprefix(self._root) for one in writes.by_script)
+        names = filter(self._is_inner, (*written, *map(os.fsdecode, self._command.named_settings)))
+        inner = (self._inner(name) for name in names if not is_below(name, self._left))
+        return set(filter(hidden_entries.may_be_staged, map(hidden_entries.entry_of, inner)))
+
+    def _own_writes(self, paths: Iterable[str]) -> Iterator[tuple[str, str]]:
         """Yield the script's spelling and the host's path for each write outside the copy."""
-        for path in writes.sizes:
+        for path in paths:
             if not is_within(path, self._root):
                 yield path, path
             elif self._is_inner(name := path.removeprefix(self._root)) and not os.path.lexists(
@@ -206,16 +213,3 @@ def _entries(directory: str) -> list[str]:
     with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
         return os.listdir(directory)
     return []
-
-
-def _paths_in(top: str) -> Iterator[str]:
-    """Yield a path, the files below it, and the directories that exceed the limits of a path."""
-    yield top
-    pending = [top]
-    while pending:
-        with suppress(OSError), os.scandir(pending.pop()) as entries:
-            for entry in entries:
-                if entry.is_dir(follow_symlinks=False) and not excess_in(os.fsencode(entry.path)):
-                    pending.append(entry.path)
-                else:
-                    yield entry.path

@@ -3,15 +3,12 @@
 Such a file stays on the host, and a copy of it comes home. If the host sees the user's own
 directory, the file is already at its path, and only has to lose the root of the project's copy.
 
-A command's *absolute paths* are those of its source and its arguments that were not sent. Other
-programs may write below them too, so a changed file counts only if
+A command's *absolute paths* are those of its source and its arguments that were not sent. Native
+code leaves no trace, so each file of this account that has changed below them counts, unless it is
+a cache or belongs to a parallel run (``parallel_writes``).
 
-- it is such a path, or the command's Python has written it;
-- it is in a directory that the command's Python has created, or asked for; or
-- it is in such a path, and has a format that native code writes, as ``torch.save`` does.
-
-Caches never count. The origin accepts no result at any other path, so a file that Python has
-written there fails the run, unless it is temporary, hidden, a log or a part of a cache.
+The origin accepts no result at any other path, so a file that Python has written there fails the
+run, unless it is temporary, a log, a part of a cache, or a library's hidden file.
 
 Small files are copied first. One that cannot be copied stays at its path, and fails the run.
 
@@ -25,18 +22,20 @@ import re
 import shutil
 import stat
 import tempfile
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from itertools import islice
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from greedw_daemon.runs.run_output import shortened
 from greedw_daemon.store.project_copies import excess_in
-from greedw_daemon.system.file_systems import directory_identity
+from greedw_daemon.system.file_systems import has_identity
+from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.hidden_entries import is_cache
 from greedw_daemon.whole_runs.host.end_space import LIST_BYTES_MAX
+from greedw_daemon.whole_runs.host.parallel_writes import ParallelWrites
 from greedw_daemon.whole_runs.host.translation import PathTranslator
 from greedw_daemon.whole_runs.host.write_log import LoggedWrites
 from greedw_daemon.whole_runs.path_lists import WholeCommand
@@ -54,16 +53,10 @@ from greedw_p2p.compute.shipping.file_layout import is_below, is_within
 from greedw_p2p.compute.shipping.ignore_rules import IGNORE_FILE
 from greedw_p2p.limits import MIB
 
-_MACHINE_DIRECTORIES: Final = ("/etc", "/run", "/usr")
+_MACHINE_DIRECTORIES: Final = (*SYSTEM_DIRECTORIES, "/etc", "/run", "/usr")
 _OF_TOOL: Final = re.compile(
     r"caches?_*/|/(models|datasets)--|-packages/|\.(cache|lock|pid|pyc)\Z", re.IGNORECASE
 )
-_NATIVE_FORMAT: Final = re.compile(
-    r".*\.(pth?|ckpt|tar|bin|safetensors|h5|hdf5|keras|onnx|ubj|cbm|model|parquet|png|jpe?g|mp4)"
-)
-_ENTRIES_MAX: Final = 10_000
-"""A larger directory has samples."""
-
 _NAME_CHARS_MAX: Final = 200
 _TRANSLATED_BYTES_MAX: Final = 64 * MIB
 """A larger file is a model or a data set, and is not searched for paths."""
@@ -95,7 +88,9 @@ class HostFiles:
         self._command = command
         self._paths = PathTranslator(root, command)
         self._draft = files.path / "draft"
-        self._excluded = {os.path.realpath(files.state_dir), *cache_directories([]).named}
+        self._left = set(map(os.fsdecode, command.host_paths))
+        self._caches = cache_directories([])
+        self._excluded = {os.path.realpath(files.state_dir), *self._caches.managed}
 
     @property
     def problem(self) -> str:
@@ -161,41 +156,76 @@ class HostFiles:
             if not filecmp.cmp(draft, own, shallow=False) and os.path.getsize(own) == nbytes:
                 shutil.copyfile(draft, own)
 
-    def collect_absolute_paths(self, writes: LoggedWrites, started_ns: int) -> None:
-        """Add the results at the command's absolute paths."""
+    def written_below(
+        self, top: str, parallel: ParallelWrites, started_ns: int, logged: Iterable[str] = ()
+    ) -> Iterator[str]:
+        """Yield the files at a named path that the command may have written; raises OSError.
+
+        The ``logged`` paths count even in a directory that cannot be listed.
+        """
+        real_top = os.path.realpath(top)
+        others = parallel.others_below(real_top)
+        # A variable such as HF_HOME may name a whole disk, which also has results.
+        caches = (one for one in self._caches.named if not is_within(real_top, one))
+        excluded = {*self._excluded, *caches}
+        for path in chain(paths_in(top, excluded), logged):
+            self._check_stop()
+            self._files.activity.progress(f"the list of its results in {top}")
+            if not is_written(path, started_ns):
+                continue
+            real = Path(os.path.realpath(path))
+            until_ns = max(others.get(str(one), 0) for one in (real, *real.parents))
+            if not is_below(str(real), excluded) and is_written(path, until_ns):
+                yield path
+
+    def collect_absolute_paths(
+        self, writes: LoggedWrites, parallel: ParallelWrites, started_ns: int
+    ) -> None:
+        """Add the results at the command's absolute paths; raises OSError."""
         for encoded, identity in self._command.absolute_paths.items():
             top = os.fsdecode(encoded)
-            left = {
-                one for one in map(os.fsdecode, self._command.host_paths) if is_within(one, top)
-            }
-            is_users_own = identity in map(directory_identity, (top, *map(str, Path(top).parents)))
-            for path in sorted(set(self._candidates(top, writes))):
-                if not is_written(path, started_ns) or is_below(path, left):
-                    continue
-                if is_below(os.path.realpath(path), self._excluded):
+            left = {one for one in self._left if is_within(one, top)}
+            is_users_own = has_identity(top, identity)
+            logged = (one for one in writes.sizes if is_within(one, top))
+            for path in self.written_below(top, parallel, started_ns, logged):
+                if is_below(path, left) or not (path in writes.sizes or _is_own(path)):
                     continue
                 if is_users_own:
                     self.remove_root(path)
                 elif not _OF_TOOL.search(path, len(os.path.dirname(top))):
                     self.add_result(path, path)
 
+    def check_shared(self, parallel: ParallelWrites) -> None:
+        """Note a ``problem`` if the command may have read another run's version of its own file."""
+        skipped = {*self._excluded, *self._caches.named, *self._left}
+        for path in parallel.shared:
+            if not (_is_of_tool(path) or is_below(path, skipped)):
+                self._problems.append(
+                    f"it has written and read {path}, which a parallel run on that machine has "
+                    "written too. Give each run its own file, or put it below tempfile.gettempdir()"
+                )
+                return
+
     def check_unnamed(
-        self, written: Mapping[str, str], named: Iterable[str], started_ns: int
+        self,
+        written: Mapping[str, str],
+        by_script: Container[str],
+        named: Iterable[str],
+        started_ns: int,
     ) -> None:
         """Note a ``problem`` if a result is at a path that the command does not name.
 
-        ``written`` has the host's path of each written file, by the script's spelling. ``named``
-        has the host's paths for the named entries of the home directory.
+        ``written`` has the host's path of each written file, by the script's spelling, which
+        ``by_script`` has too. ``named`` has the host's paths for the named entries of ``~``.
         """
-        given = map(os.fsdecode, (*self._command.absolute_paths, *self._command.host_paths))
-        known = {*self._excluded, *map(os.path.realpath, (*given, *named))}
+        given = *map(os.fsdecode, self._command.absolute_paths), *self._left
+        known = {*self._excluded, *self._caches.named, *map(os.path.realpath, (*given, *named))}
         skipped = {*TEMPORARY_DIRECTORIES, tempfile.gettempdir(), *_MACHINE_DIRECTORIES}
         for name, path in written.items():
-            if "/." in name or _OF_TOOL.search(name) or is_log(name) or is_below(name, skipped):
+            is_setting = "/." in name and name not in by_script
+            if is_setting or _is_of_tool(name) or is_below(name, skipped):
                 continue
-            if any(map(is_cache, name.split(os.sep))) or not is_written(path, started_ns):
-                continue
-            is_known = is_below(os.path.realpath(path), known)
+            is_known = not is_written(path, started_ns) or is_below(os.path.realpath(path), known)
             if not (is_known or any(is_environment(str(one)) for one in Path(path).parents)):
                 self._problems.append(
                     f"its result {name} stays on that machine, because the command does not name "
@@ -228,16 +258,30 @@ class HostFiles:
             f"{failure.reason}.{others} To leave such files there, list {top} in {IGNORE_FILE}"
         )
 
-    def _candidates(self, top: str, writes: LoggedWrites) -> Iterator[str]:
-        yield top
-        entries = _entries(top)
-        yield from filter(_NATIVE_FORMAT.fullmatch, entries) if self._command.is_python else entries
-        for path in (one for one in writes.sizes if is_within(one, top)):
-            yield path
-            yield from _entries(path)
+
+def paths_in(top: str, skipped: Container[str] = ()) -> Iterator[str]:
+    """Yield a path, the files below it, and the directories that exceed the limits of a path.
+
+    A link to another tree, such as a larger disk, is followed once.
+    """
+    yield top
+    pending, trees = [top], {os.path.realpath(top)}
+    while pending:
+        with suppress(OSError), os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                is_directory = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+                if not is_directory or excess_in(os.fsencode(entry.path)):
+                    yield entry.path
+                elif entry.path in skipped:
+                    continue
+                elif not entry.is_symlink():
+                    pending.append(entry.path)
+                elif _is_apart(real := os.path.realpath(entry), trees):
+                    trees.add(real)
+                    pending.append(entry.path)
 
 
-def is_written(path: str, started_ns: int) -> bool:
+def is_written(path: str, started_ns: float) -> bool:
     """Return whether a path is a file, or too deep a directory, that has changed since a time."""
     with suppress(OSError):
         status = os.lstat(path)
@@ -253,15 +297,20 @@ def _disk_bytes(path: str) -> int:
     return 0
 
 
-def _entries(directory: str) -> list[str]:
-    """Return the entries that belong to this account."""
-    with suppress(OSError), os.scandir(directory) as listing:
-        if len(entries := list(islice(listing, _ENTRIES_MAX))) < _ENTRIES_MAX:
-            return [entry.path for entry in entries if _is_own(entry)]
-    return []
+def _is_apart(path: str, trees: Iterable[str]) -> bool:
+    return not any(is_within(path, one) or is_within(one, path) for one in trees)
 
 
-def _is_own(entry: os.DirEntry[str]) -> bool:
+def _is_of_tool(name: str) -> bool:
+    """Return whether a file is a log, a lock or a part of a cache."""
+    parts = name.split(os.sep)
+    ends = (os.sep.join(parts[start : start + 2]) for start in range(len(parts)))
+    return bool(_OF_TOOL.search(name)) or is_log(name) or any(map(is_cache, ends))
+
+
+def _is_own(path: str) -> bool:
+    """Some network disks give all files one owner, and let everyone write."""
     with suppress(OSError):
-        return entry.stat(follow_symlinks=False).st_uid == os.geteuid()
+        status = os.lstat(path)
+        return status.st_uid == os.geteuid() or bool(status.st_mode & stat.S_IWOTH)
     return False

@@ -25,6 +25,7 @@ from greedw_daemon.whole_runs.host.home_directory import HomeDirectory
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.result_kinds import is_text_table
 from greedw_daemon.whole_runs.run_inputs import PathUse, RunInputs
+from greedw_p2p.compute.shipping.file_layout import is_below
 
 _UNREAD_NS: Final = 0
 _USES: Final = {use.value: use for use in PathUse}
@@ -76,6 +77,13 @@ class UsedPathSearch:
                 name for name in files if before[name] == version_of(after[name])
             }
         uses[PathUse.APPENDED] -= uses[PathUse.WRITTEN]
+        # Native code may have written a temporary file before its use, as each run of a sweep does.
+        temporary = set(map(os.fsdecode, self._command.temporary_paths))
+        for name in before.keys() | after.keys() if temporary else ():
+            version = version_of(after[name]) if name in after else None
+            if before.get(name) != version and is_below(os.fsdecode(name), temporary):
+                uses[PathUse.READ].discard(name)
+                uses[PathUse.EXAMINED].discard(name)
         kinds = PathUse.READ, PathUse.EXAMINED, PathUse.LISTED, PathUse.PATTERN, PathUse.APPENDED
         read, examined, listed, patterns, appended = (self._in_places(uses[use]) for use in kinds)
         home = HomeDirectory(self._files, os.fsdecode(self._root), self._command)

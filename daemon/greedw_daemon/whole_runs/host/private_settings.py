@@ -6,6 +6,7 @@ end, each new or changed file there, and each new hidden entry, has one of three
 1. A credential is deleted.
 2. A cache moves to the host's home directory. So does a new download, which its size shows.
 3. A result moves to the project's copy. The source names it, or the script's own code writes it.
+   If it has the name of a setting, the origin keeps it staged, and fails the run.
 
 Any other file is a tool's setting, and is deleted. The copies are in the attempt's directory,
 because the files of an abandoned project's copy would go to the submitting machine.

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
+from greedw_daemon.system.file_systems import has_identity
 from greedw_daemon.whole_runs.file_rewriting import Rewrite, may_rewrite, rewrite
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_daemon.whole_runs.remembered_paths import PathSearch, is_searched
@@ -49,9 +50,16 @@ class PathTranslator:
         self.root: Final = root
         self.sent: Final = decoded(command.places)
         new = [one for one in map(os.fsdecode, command.new_paths) if not is_below(one, self.sent)]
-        self.places: Final = self.sent | {path: path for path in new if not os.path.exists(path)}
+        temporary = {os.fsdecode(path): one for path, one in command.temporary_paths.items()}
+        # On the user's own machine, another run may have delivered such a file meanwhile.
+        own = {path for path, identity in temporary.items() if has_identity(path, identity)}
+        outputs = (path for path in new if path in own or not os.path.exists(path))
+        self.places: Final = self.sent | {path: path for path in outputs}
         self.places[root] = ""  # the state directory may be inside the project
         self._pattern = path_pattern(self.places)
+        # ``cp /tmp/best out`` names no file with a space, as ``/project copy`` may.
+        choices = "|".join(map(re.escape, temporary.keys() & self.places.keys())) or "(?!)"
+        self._before_space = re.compile(f"{_LIST_START}(?:{choices})(?= )")
         self._roots = _spellings(root)
         self._listed: dict[str, str] = {}
         for place, path in self.places.items():
@@ -65,6 +73,7 @@ class PathTranslator:
         if not any(place in text for place in self.places):
             return text
         result = self._pattern.sub(lambda path: self.root + self.places[path[1]] + path[2], text)
+        result = self._before_space.sub(lambda path: self.root + path[0], result)
         if result != text and not (is_quoted or _PLAIN_ROOT.fullmatch(self.root)):
             problem = "the project's absolute paths need a state directory without spaces or quotes"
             raise OSError(errno.EINVAL, problem, self.root)

@@ -7,13 +7,13 @@ import os
 from typing import Final, NamedTuple
 
 from greedw_daemon.store.project_copies import excess_in
-from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
 from greedw_daemon.whole_runs.directories import HostedFiles
 from greedw_daemon.whole_runs.path_lists import WholeCommand
 from greedw_p2p.limits import PATH_BYTES_MAX, PATH_DEPTH_MAX
 
 _FILE: Final = "writes"
 _BY_SCRIPT: Final = b"S"
+_READ_BACK: Final = b"R"
 
 
 class LoggedWrites(NamedTuple):
@@ -22,10 +22,12 @@ class LoggedWrites(NamedTuple):
     Attributes:
         sizes: the size of each path before the first write; None for a new one.
         by_script: those that the project's own code has written.
+        read_back: the files that a process has replaced, and then read.
     """
 
     sizes: dict[str, int | None]
     by_script: set[str]
+    read_back: set[str]
 
 
 def create_write_log(files: HostedFiles, root: str, command: WholeCommand) -> dict[str, str]:
@@ -34,9 +36,9 @@ def create_write_log(files: HostedFiles, root: str, command: WholeCommand) -> di
     It covers the copy's home directory without the project, and all outside the state directory.
     """
     (files.path / _FILE).touch()
+    files.parallel_writes.mkdir(exist_ok=True)
     home, project = (f"{root}{os.fsdecode(one)}/" for one in (command.home, command.project))
-    skipped = (f"{one}/" for one in (files.state_dir, *SYSTEM_DIRECTORIES))
-    fields = str(files.path / _FILE), root, home, project, *skipped
+    fields = str(files.path / _FILE), root, home, project, f"{files.state_dir}/"
     return {"_GREEDW_WRITE_LOG": "\n".join(fields)}
 
 
@@ -46,7 +48,7 @@ def read_write_log(files: HostedFiles) -> LoggedWrites:
     One path stands for all that exceed the limits below one directory, because resolving each level
     of a deep tree takes cubic time.
     """
-    writes = LoggedWrites({}, set())
+    writes = LoggedWrites({}, set(), set())
     excessive = set[bytes]()
     log = files.path / _FILE
     for entry in log.read_bytes().split(b"\0")[:-1] if log.exists() else ():
@@ -60,4 +62,6 @@ def read_write_log(files: HostedFiles) -> LoggedWrites:
         writes.sizes.setdefault(path, int(size) if size.isdigit() else None)
         if entry.startswith(_BY_SCRIPT):
             writes.by_script.add(path)
+        elif entry.startswith(_READ_BACK) and size.isdigit():
+            writes.read_back.add(path)
     return writes

@@ -10,7 +10,7 @@ import shlex
 import shutil
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ from greedw_daemon.system.lazy_imports import defer_imports
 if __name__ == "__main__":
     defer_imports()
 
-from greedw_daemon.cluster.state_files import is_disk_full, write_file
+from greedw_daemon.cluster.state_files import is_disk_full, remove_tree, write_file
 from greedw_daemon.system.file_systems import sync_paths
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.directories import SentFiles, read_sent_run, read_submission
@@ -59,6 +59,9 @@ from greedw_p2p.limits import LATE_STOP_S
 from greedw_p2p.record import unpack
 
 _NO_ROOM: Final = "the project's disk has no room for it"
+_CLOCK_TICK_S: Final = 0.01
+_DISTINCT_TIMES_MAX: Final = 100
+"""Before Linux 6.13, change times advance in ticks. Only the newest results wait for one."""
 
 
 def deliver(files: SentFiles, submission: Submission, near: Path | None = None) -> None:
@@ -130,7 +133,12 @@ def deliver_to(
         missing = receipt.missing()
         write_missing(files, replace(missing, error="") if verdict.problem else missing)
         write_file(files.receipt, os.fsencode("\n".join(map(single_line, lines))))
+        changes = area.applied_plan().changes
         area.close()
+        # The removal of a file's second name renews its change time, so it must come first.
+        for directory in (files.files, files.copy, files.incoming):
+            remove_tree(directory)
+        _order_change_times(change.new for change in changes)
         prepare_submission(files, project, receipt.moved_files())
 
 
@@ -174,6 +182,19 @@ def _plan(fetched: FetchedResults, earlier: Sequence[SentFiles], submitted_s: in
         return replace(plan, groups=(), appends=(), missed=tuple(missed))
     created.add([c.new for c in plan.changes if c.old.kind is PathKind.ABSENT], fetched.path_of)
     return plan
+
+
+def _order_change_times(results: Iterable[PathState]) -> None:
+    """Let ``max(files, key=os.path.getctime)`` find the result that the run has written last."""
+    states = sorted(results, key=lambda state: state.modified_ns)
+    previous_ns = 0
+    for number, state in enumerate(states, start=_DISTINCT_TIMES_MAX - len(states)):
+        with suppress(OSError):  # the run has removed it
+            os.lchown(state.path, -1, -1)  # renews only the change time
+            if number >= 0 and os.lstat(state.path).st_ctime_ns == previous_ns:
+                time.sleep(_CLOCK_TICK_S)
+                os.lchown(state.path, -1, -1)
+            previous_ns = os.lstat(state.path).st_ctime_ns
 
 
 def _keep_undelivered(targets: Mapping[str, str], files: SentFiles) -> None:

@@ -6,7 +6,7 @@ Rules:
    an earlier attempt in the same directory has returned. Absence counts as a content. A file that
    a local process has open for writing conflicts too. A logger's link never does, and neither does
    an omitted file from before the submission, if a run has created it or it is in a hidden cache.
-   Nor does an unsent file such as ``/tmp/best.pt``, which each run at home would overwrite.
+   Nor does a file such as ``/tmp/best.pt`` that only the source names, and each run overwrites.
 2. The rows that a run has only appended to a text table arrive by themselves, and are appended to
    any local content.
 3. A run's other results belong together, because the model of one run beside the vocabulary of
@@ -339,7 +339,7 @@ class DeliveryPlanner:
             return True
         if _is_between_links(change) and is_logger_link(new.name):
             return False
-        if is_below(new.name, self._fetched.temporary) and new.name not in self._submitted:
+        if is_below(new.name, self._fetched.temporary):
             return False
         return not (any(map(old.has_content_of, self._known_states(new))) or self._is_outdated(old))
 

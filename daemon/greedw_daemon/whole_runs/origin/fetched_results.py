@@ -96,8 +96,9 @@ def _fetched_file(files: SentFiles, listed: PathState) -> str:
 def _temporary_places(command: WholeCommand, places: Mapping[str, str]) -> set[str]:
     named = set(map(os.fsdecode, (*command.new_paths, *command.source_paths)))
     spelled = (one for one in map(os.fsdecode, command.absolute_paths) if one in places)
-    return {
-        places[one]
-        for one in spelled
-        if is_below(one, TEMPORARY_DIRECTORIES) and not is_below(one, named)
-    }
+    unsent = (one for one in spelled if is_below(one, TEMPORARY_DIRECTORIES))
+    temporary = (
+        *map(os.fsdecode, command.temporary_paths),
+        *(one for one in unsent if not is_below(one, named)),
+    )
+    return {places.get(one, one) for one in temporary}

@@ -15,7 +15,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from greedw_daemon.cluster.state_files import remove_tree
 from greedw_daemon.store.entries import COMPLETE, data_entry
 from greedw_daemon.store.local import LocalStore
 from greedw_daemon.store.packs import INDEX, PACK, PACK_BYTES_MAX, PackIndex, locate
@@ -38,14 +37,11 @@ _ROOM_FACTOR: Final = 4
 
 
 def prepare_submission(files: SentFiles, project: str, arrived: Iterable[PathState]) -> None:
-    """Take the results that a delivery with a receipt has moved to their paths."""
+    """Take the results that a delivery with a receipt has moved to their only paths."""
     large = [one for one in arrived if size_in(one) >= PACK_BYTES_MAX]
     if not large:
         return
     with suppress(OSError, GreedwError):
-        # The removal of a file's second name changes its version, so it must come first.
-        for fetched in (files.files, files.copy, files.incoming):
-            remove_tree(fetched)
         paths = _remember_digests(project, large)
         if _has_spare_room(files, paths):
             _store_missing(files, paths)

@@ -139,6 +139,9 @@ class Receipt:
         # At home, the second of two parallel runs would have left the first one's cache as it is.
         unsent = paths - self._fetched.submitted.by_path().keys()
         caches = {p for p in unsent if is_in_hidden_cache(os.fsdecode(p), self._area.project)}
+        # A script may append a suffix to the name of a temporary file.
+        temporary = tuple(map(os.fsencode, self._fetched.temporary))
+        caches.update(path for path in plan.foreign if path.startswith(temporary))
         needed = [path for path in sorted(paths - caches) if not is_log(os.fsdecode(path))]
         if not (needed or self._left):
             return MissingResults(tuple(sorted(paths)))

@@ -209,7 +209,7 @@ def _typed_words(command: WholeCommand) -> list[str]:
 def _extra_paths(command: WholeCommand, project: PathList) -> list[str]:
     """Return the sent paths that may have needed ``--with``."""
     top = os.fsdecode(command.project)
-    places = set(map(os.fsdecode, command.places.values()))
+    places = set(map(os.fsdecode, {*command.places.values()} - command.temporary_paths.keys()))
     dotted = (one for one in project.states if b"/." in one.path)
     inner = (one.name[len(top) :] for one in dotted if one.path.startswith(command.project))
     hidden = {

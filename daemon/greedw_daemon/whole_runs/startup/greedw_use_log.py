@@ -67,7 +67,8 @@ class _PathLog:
         with suppress(OSError, TypeError, ValueError):
             path = os.path.abspath(os.path.join(*map(os.fsencode, parts)))
             is_watched = path.startswith(self._prefix) and b"\0" not in path
-            if is_watched and use + path not in self._known and not _serves_greedw(use):
+            is_new = is_watched and use + path not in self._known
+            if is_new and (use in b"AW" or not serves_greedw()):
                 self._write(use + path)
 
     def _write(self, entry: bytes) -> None:
@@ -130,10 +131,10 @@ def _foreign_callers() -> Iterator[tuple[FrameType, str]]:
     return (one for one in packages if one[1] not in _OWN_PACKAGES)
 
 
-def _serves_greedw(use: bytes) -> bool:
+def serves_greedw() -> bool:
     """Return whether greedw looks for the files of a shared training, and not its script."""
     outermost = _INTERCEPTOR
-    for _, module in _callers() if use not in b"AW" else ():
+    for _, module in _callers():
         package = module.partition(".")[0]
         if package in _OWN_PACKAGES:
             outermost = module

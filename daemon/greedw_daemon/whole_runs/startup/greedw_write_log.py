@@ -1,7 +1,8 @@
 """Logs what a Python process writes outside a run's project, in Python 3.8 and later.
 
 An entry of the log is S for the project's own code or L for a library, the file's size before the
-call or -1, a space, the path and a null byte. All processes of a command share the log.
+call or -1, a space, the path and a null byte. The letter is R if the process reads a file that it
+has replaced. All processes of a command share the log.
 """
 
 from __future__ import annotations
@@ -29,23 +30,35 @@ class _WriteLog:
         self._project = project
         self._skipped = skipped
         self._known: set[str] = set()
+        self._unread: set[str] = set()
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         # A descriptor is no path, and the script's own call reports any other problem.
         try:
-            if event in _CREATING or (event == "open" and arguments[2] & _WRITING):
-                self._add_write(arguments[0])
+            if event in _CREATING:
+                self._add_write(arguments[0], replaces=False)
+            elif event == "open" and arguments[2] & _WRITING:
+                self._add_write(arguments[0], replaces=bool(arguments[2] & os.O_TRUNC))
             elif event == "os.rename":
-                self._add_write(arguments[1])
+                self._add_write(arguments[1], replaces=True)
+            elif event == "open" and self._unread:
+                self._add_read(os.path.abspath(os.fsdecode(arguments[0])))
         except (OSError, TypeError, ValueError):
             return
 
-    def _add_write(self, given: str | bytes) -> None:
+    def _add_write(self, given: str | bytes, *, replaces: bool) -> None:
         path = os.path.abspath(os.fsdecode(given))
         is_in_home = path.startswith(self._home) and not path.startswith(self._project)
         if (is_in_home or not path.startswith(self._skipped)) and path not in self._known:
             self._known.add(path)
             self._write(b"S" if self._is_by_script() else b"L", path)
+        if replaces and path in self._known:
+            self._unread.add(path)
+
+    def _add_read(self, path: str) -> None:
+        if path in self._unread:
+            self._unread.remove(path)
+            self._write(b"R", path)
 
     def _write(self, kind: bytes, path: str) -> None:
         nbytes = -1

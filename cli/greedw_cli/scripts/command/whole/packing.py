@@ -29,7 +29,7 @@ from greedw_daemon.control.whole_run_calls import ListedHost
 from greedw_daemon.system.file_systems import directory_identity
 from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.system.standard_input import has_input
-from greedw_daemon.whole_runs.hidden_entries import may_be_result
+from greedw_daemon.whole_runs.hidden_entries import is_setting, may_be_result
 from greedw_daemon.whole_runs.origin.command_text import masked_line
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
@@ -124,6 +124,7 @@ class PackedRun:
             public = self._launch.variables.keys() - self._launch.credentials
             self._add_paths([*words, *(os.fsdecode(self._launch.variables[n]) for n in public)])
             self._path_literals = self._find_path_literals()
+            self._temporary = self._add_temporary_paths()
 
     @property
     def sizes(self) -> Mapping[str, int | None]:
@@ -229,6 +230,20 @@ class PackedRun:
             elif self._may_be_output(path) and not self._is_of_tool(path, words):
                 self._new_paths.append(path)
 
+    def _add_temporary_paths(self) -> list[str]:
+        """Treat the source's temporary paths as arguments, which parallel runs do not share."""
+        caches = self._unsent(one.path for one in self._path_literals if one.is_cache)
+        named = self._unsent(one for one in self._literals() if one.startswith(os.sep))
+        given = {*caches, *self._new_paths}
+        paths = (one for one in named if self._files.is_unsent(one) and not is_below(one, given))
+        places = outside_paths.temporary_places(filter(self._may_be_output, paths), self._project)
+        for path in places:
+            if os.path.exists(path):
+                self._files.add_named(path)
+            else:
+                self._new_paths.append(path)
+        return [path for path in places if path in self._files.sizes or path in self._new_paths]
+
     def _is_of_tool(self, path: str, words: Sequence[str]) -> bool:
         """Return whether a shell's word such as ``~/.netrc`` names a setting or a cache."""
         inner = path.removeprefix(os.path.join(Path.home(), ""))
@@ -301,6 +316,16 @@ class PackedRun:
             absolute_paths=absolute_paths,
             host_paths=host_paths,
             home_identity=directory_identity(str(Path.home())) or b"",
+            temporary_paths={
+                os.fsencode(path): directory_identity(os.path.dirname(path)) or b""
+                for path in self._temporary
+            },
+            named_settings=tuple(
+                map(
+                    os.fsencode,
+                    outside_paths.home_outputs(self._literals(), self._home(), is_setting),
+                )
+            ),
         )
 
     def _possible_inputs(self) -> list[str]:
@@ -337,12 +362,11 @@ class PackedRun:
                 is_unsent = self._files.is_unsent(path) and not self._files.is_ignored(
                     path + os.sep
                 )
-                if (
-                    is_unsent
-                    and not is_cache
-                    and "/." not in path
-                    and os.access(directory, os.W_OK)
-                ):
+                hidden = "".join(path.partition("/.")[1:])[1:]
+                if is_setting(hidden):
+                    continue  # it is the host's, but the script's own write there must not pass
+                is_output = is_unsent and not is_cache and may_be_result(hidden)
+                if is_output and os.access(directory, os.W_OK):
                     outputs[os.fsencode(path)] = directory_identity(directory) or b""
                 else:
                     left.add(path)

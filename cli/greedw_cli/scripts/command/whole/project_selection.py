@@ -25,6 +25,7 @@ from greedw_cli import formatting
 from greedw_cli.scripts.command.whole.settings_files import find_settings_files
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
 from greedw_daemon.whole_runs.path_lists import RESULTS_DIRECTORY
+from greedw_daemon.whole_runs.result_kinds import TEMPORARY_DIRECTORIES
 from greedw_p2p.compute.program_errors import ProgramError, format_name, format_names
 from greedw_p2p.compute.shipping.credentials import CredentialCheck
 from greedw_p2p.compute.shipping.exclusions import (
@@ -363,4 +364,5 @@ class ProjectSelection:
 
 def is_machine_path(path: str) -> bool:
     """Return whether a path belongs to the operating system."""
-    return is_below(path, _MACHINE_PATHS)
+    is_temporary = is_below(os.path.dirname(path), TEMPORARY_DIRECTORIES)
+    return is_below(path, _MACHINE_PATHS) and not is_temporary
