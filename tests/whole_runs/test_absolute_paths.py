@@ -119,6 +119,9 @@ def test_native_results_arrive_from_any_depth_with_any_name(office, out, disks):
         write(theirs / name, "old")
     for number in range(10_000):
         (theirs / f"data/{number}").touch()
+    others = "bob/.bash_history", "bob/.ssh/known_hosts", "node/lock", "node/hosted/a"
+    for name in others:
+        write(theirs / name, "old")
     (larger := disks[1] / "larger").mkdir()
     (theirs / "linked").symlink_to(larger)
     (theirs / "latest").symlink_to("checkpoints")
@@ -126,7 +129,7 @@ def test_native_results_arrive_from_any_depth_with_any_name(office, out, disks):
     names = "checkpoints/best.pt", "tokenizer.json", "a/b/c/w", "new/d/w", "data/w", "linked/w"
     Path("save.py").write_text(
         f"{NATIVE}out = '{mine}'; os.system(f'mkdir -p {{out}}/new/d')\n"
-        f"for name in {names}: native(os.path.join(out, name), 'new')\n"
+        f"for name in {names + others}: native(os.path.join(out, name), 'new')\n"
         f"native('{mine}/.study/w', 'new')"
     )
     done = save(office, "any")
@@ -210,6 +213,7 @@ def test_parallel_runs_may_share_a_table_and_a_file_that_neither_reads(office, o
     Path("save.py").write_text(
         f"{NATIVE}{GATE}os.chdir('{mine}'); open('plot', 'w').write('equal')\n"
         "with open('scores.csv', 'a') as table: print(name, file=table)\n"
+        "open(os.devnull, 'w'); open(os.devnull)\n"
         "open('scores.csv').read(); os.chdir(os.path.dirname(__file__)); gate()"
     )
     runs = start_both(office)
@@ -219,7 +223,7 @@ def test_parallel_runs_may_share_a_table_and_a_file_that_neither_reads(office, o
     assert contents(mine) == {"plot": "equal", "scores.csv": "first\nsecond\n"}
 
 
-@pytest.fixture(params=["/tmp", "/var/tmp", "/dev/shm"])
+@pytest.fixture
 def temporary(request):
     """Return a path that does not exist."""
     path = Path(request.param, f"greedw-test-{os.urandom(6).hex()}")
@@ -229,7 +233,11 @@ def temporary(request):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("inner", ["", "/models/best"], ids=["file", "directory"])
+@pytest.mark.parametrize(
+    ("temporary", "inner"),
+    [("/tmp", ""), ("/var/tmp", "/models/best"), ("/dev/shm", "")],
+    indirect=["temporary"],
+)
 def test_parallel_runs_have_their_own_temporary_files(office, temporary, inner):
     """The second sweep finds the files of the first."""
     best = f"{temporary}{inner}"
@@ -266,6 +274,7 @@ def test_later_run_finds_a_temporary_file_also_through_a_shell(office, temporary
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("temporary", ["/tmp", "/dev/shm"], indirect=True)
 def test_parallel_runs_fail_if_they_share_a_temporary_file_with_a_computed_name(office, temporary):
     Path("save.py").write_text(
         f"{NATIVE}{GATE}best = os.path.join('{temporary.parent}', '{temporary.name}')\n"

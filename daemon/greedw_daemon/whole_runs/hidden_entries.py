@@ -79,6 +79,11 @@ def may_be_staged(inner: str) -> bool:
     )
 
 
+def hidden_part(path: str) -> str:
+    """Return a path from its first hidden name on, as an inner path; empty if it has none."""
+    return path[path.index("/.") + 1 :] if "/." in path else ""
+
+
 def is_for_credentials(inner: str) -> bool:
     """Return whether a file or a directory has a name such as ``.netrc`` or ``.aws``."""
     return any(has_credential_path("", one) for one in (inner, os.path.join(inner, "")))

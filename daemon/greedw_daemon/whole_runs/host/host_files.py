@@ -5,7 +5,7 @@ directory, the file is already at its path, and only has to lose the root of the
 
 A command's *absolute paths* are those of its source and its arguments that were not sent. Native
 code leaves no trace, so each file of this account that has changed below them counts, unless it is
-a cache or belongs to a parallel run (``parallel_writes``).
+a cache or a setting, or belongs to a parallel run (``parallel_writes``).
 
 The origin accepts no result at any other path, so a file that Python has written there fails the
 run, unless it is temporary, a log, a part of a cache, or a library's hidden file.
@@ -28,12 +28,13 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from greedw_daemon.cluster.lock import LOCK
 from greedw_daemon.runs.run_output import shortened
 from greedw_daemon.store.project_copies import excess_in
 from greedw_daemon.system.file_systems import has_identity
 from greedw_daemon.system.write_limits import SYSTEM_DIRECTORIES
-from greedw_daemon.whole_runs.directories import HostedFiles
-from greedw_daemon.whole_runs.hidden_entries import is_cache
+from greedw_daemon.whole_runs.directories import HOSTED, HostedFiles
+from greedw_daemon.whole_runs.hidden_entries import hidden_part, is_cache, may_be_result
 from greedw_daemon.whole_runs.host.end_space import LIST_BYTES_MAX
 from greedw_daemon.whole_runs.host.parallel_writes import ParallelWrites
 from greedw_daemon.whole_runs.host.translation import PathTranslator
@@ -188,7 +189,7 @@ class HostFiles:
             is_users_own = has_identity(top, identity)
             logged = (one for one in writes.sizes if is_within(one, top))
             for path in self.written_below(top, parallel, started_ns, logged):
-                if is_below(path, left) or not (path in writes.sizes or _is_own(path)):
+                if is_below(path, left) or not (path in writes.sizes or _may_be_native(path, top)):
                     continue
                 if is_users_own:
                     self.remove_root(path)
@@ -199,7 +200,8 @@ class HostFiles:
         """Note a ``problem`` if the command may have read another run's version of its own file."""
         skipped = {*self._excluded, *self._caches.named, *self._left}
         for path in parallel.shared:
-            if not (_is_of_tool(path) or is_below(path, skipped)):
+            is_device = os.path.exists(path) and not os.path.isfile(path)
+            if not (is_device or _is_of_tool(path) or is_below(path, skipped)):
                 self._problems.append(
                     f"it has written and read {path}, which a parallel run on that machine has "
                     "written too. Give each run its own file, or put it below tempfile.gettempdir()"
@@ -272,7 +274,7 @@ def paths_in(top: str, skipped: Container[str] = ()) -> Iterator[str]:
                 is_directory = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
                 if not is_directory or excess_in(os.fsencode(entry.path)):
                     yield entry.path
-                elif entry.path in skipped:
+                elif entry.path in skipped or _is_state_directory(entry.path):
                     continue
                 elif not entry.is_symlink():
                     pending.append(entry.path)
@@ -308,9 +310,16 @@ def _is_of_tool(name: str) -> bool:
     return bool(_OF_TOOL.search(name)) or is_log(name) or any(map(is_cache, ends))
 
 
-def _is_own(path: str) -> bool:
-    """Some network disks give all files one owner, and let everyone write."""
+def _is_state_directory(path: str) -> bool:
+    return all(os.path.lexists(f"{path}/{name}") for name in (LOCK, HOSTED))
+
+
+def _may_be_native(path: str, top: str) -> bool:
+    """Return False for another user's file, and for a setting, as in a home directory."""
+    if not may_be_result(hidden_part(path.removeprefix(top))):
+        return False
     with suppress(OSError):
         status = os.lstat(path)
+        # Some network disks give all files one owner, and let everyone write.
         return status.st_uid == os.geteuid() or bool(status.st_mode & stat.S_IWOTH)
     return False

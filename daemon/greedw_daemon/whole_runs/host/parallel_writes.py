@@ -56,7 +56,11 @@ class ParallelWrites:
             for path in os.fsdecode(note.read_bytes()).split("\0"):
                 self._others[path] = max(ended_ns, self._others.get(path, 0))
         self._directories = set(filter(os.path.isdir, self._own - self._others.keys()))
-        self.shared = sorted(self._others.keys() & map(os.path.realpath, writes.read_back))
+        read = {os.path.realpath(one): one in writes.by_script for one in writes.read_back}
+        # Libraries rewrite their hidden settings at each start.
+        self.shared = sorted(
+            p for p in read.keys() & self._others.keys() if read[p] or "/." not in p
+        )
 
     def others_below(self, top: str) -> dict[str, float]:
         """Return the files and directories that only other commands write, each until a time.

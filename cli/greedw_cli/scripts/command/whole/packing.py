@@ -29,7 +29,7 @@ from greedw_daemon.control.whole_run_calls import ListedHost
 from greedw_daemon.system.file_systems import directory_identity
 from greedw_daemon.system.gpus import GPUS_VARIABLE
 from greedw_daemon.system.standard_input import has_input
-from greedw_daemon.whole_runs.hidden_entries import is_setting, may_be_result
+from greedw_daemon.whole_runs.hidden_entries import hidden_part, is_setting, may_be_result
 from greedw_daemon.whole_runs.origin.command_text import masked_line
 from greedw_daemon.whole_runs.path_lists import (
     COMMAND_FILE,
@@ -362,7 +362,7 @@ class PackedRun:
                 is_unsent = self._files.is_unsent(path) and not self._files.is_ignored(
                     path + os.sep
                 )
-                hidden = "".join(path.partition("/.")[1:])[1:]
+                hidden = hidden_part(path)
                 if is_setting(hidden):
                     continue  # it is the host's, but the script's own write there must not pass
                 is_output = is_unsent and not is_cache and may_be_result(hidden)
