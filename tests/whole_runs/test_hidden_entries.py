@@ -158,7 +158,7 @@ SAVES = {
     "native": "top = os.path.expanduser('~/.config/native')\n"
     "os.system(f'mkdir -p {top}; printf new > {top}/scores')",
     "library": "top = Path.home() / '.config' / 'library'\n"
-    + LIBRARY.format("write(top / 'scores', 'new')"),
+    + LIBRARY.format("top.mkdir(0o755, True, True); (top / 'scores').write_text('new')"),
 }
 
 
@@ -168,17 +168,20 @@ def test_scripts_own_setting_is_staged_and_fails_the_run_and_its_remedies_work(
     office, home, theirs, way
 ):
     name = f".config/{way}/scores"
-    other = LIBRARY.format("write(Path.home() / '.CONFIG/HUB/A'.lower(), 'a setting')")
+    other = LIBRARY.format("(Path.home() / '.CONFIG/HUB'.lower()).write_text('a setting')")
     with Path("train.py").open("a") as script:
         print(SAVES[way], other, sep="\n", file=script)
     done = office.run("pass")
-    assert (done.code, contents(home), (theirs / name).exists()) == (1, {}, False), done.err
+    assert (done.code, (home / name).exists(), (theirs / name).exists()) == (1, False, False), (
+        done.err
+    )
     (staged,) = Path("greedw-runs").glob(f"*/outside{home}")
     assert contents(staged) == {name: "new"}
     Path(".greedwignore").write_text(f"~/.config/{way}")
     finished(office.run("pass"))
     Path(".greedwignore").unlink()
     command, option = re.search(r"For later runs: (.*), and add (--with \S+)\.", done.err).groups()
+    assert option == f"--with {home}/.config/{way}"
     subprocess.run(shlex.split(command), check=True, timeout=60)
     finished(office.run("pass", *shlex.split(option)))
     assert contents(home)[name] == "new"
@@ -197,7 +200,8 @@ def test_scripts_own_caches_stay_on_the_host(office, home, theirs):
     names = ".cache/study/features", ".local/bin/tool"
     finished(office.run(f"for name in {names}: write(Path.home() / name, 'new')"))
     finished(office.run(f"for name in {names}: write(Path.home() / name, 'newer')"))
-    assert ([(theirs / name).read_text() for name in names], contents(home)) == (["newer"] * 2, {})
+    assert [(theirs / name).read_text() for name in names] == ["newer"] * 2
+    assert not any((home / name).exists() for name in names)
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from typing import Final
 from greedw_daemon.runs.run_output import shortened
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.directories import SENT, SentFiles, size_of
+from greedw_daemon.whole_runs.hidden_entries import GENERAL_DIRECTORIES
 from greedw_daemon.whole_runs.origin.delivery_plan import DeliveryPlan
 from greedw_daemon.whole_runs.origin.delivery_records import MissingResults
 from greedw_daemon.whole_runs.origin.fetched_results import FetchedResults
@@ -207,7 +208,10 @@ class Receipt:
 
     def _sending_remedy(self, directory: bytes) -> str:
         def is_general(path: Path) -> bool:
-            return is_general_directory(path) or Path(self._area.project).is_relative_to(path)
+            is_above = Path(self._area.project).is_relative_to(path)
+            return (
+                is_above or is_general_directory(path) or any(map(path.match, GENERAL_DIRECTORIES))
+            )
 
         if is_general(top := Path(os.fsdecode(directory))):
             return "Let the script write into the project, or give it the full path as an argument."
