@@ -191,8 +191,8 @@ def _install() -> None:
         original = getattr(os, function.__name__[1:])
         replacement = _Replacement(original, function)
         for owner in (os, *classes):
-            if getattr(owner, original.__name__, None) is original:
-                setattr(owner, original.__name__, replacement)
+            if getattr(owner, replacement.__name__, None) is original:
+                setattr(owner, replacement.__name__, replacement)
     if hasattr(sys, "addaudithook"):
         sys.addaudithook(_pass_to_child)
 
