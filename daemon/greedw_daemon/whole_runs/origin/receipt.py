@@ -9,6 +9,7 @@ from typing import Final
 from greedw_daemon.runs.run_output import shortened
 from greedw_daemon.system.terminal_text import single_line
 from greedw_daemon.whole_runs.directories import SENT, SentFiles, size_of
+from greedw_daemon.whole_runs.hidden_entries import GENERAL_DIRECTORIES
 from greedw_daemon.whole_runs.origin.delivery_plan import DeliveryPlan
 from greedw_daemon.whole_runs.origin.delivery_records import MissingResults
 from greedw_daemon.whole_runs.origin.fetched_results import FetchedResults
@@ -139,6 +140,9 @@ class Receipt:
         # At home, the second of two parallel runs would have left the first one's cache as it is.
         unsent = paths - self._fetched.submitted.by_path().keys()
         caches = {p for p in unsent if is_in_hidden_cache(os.fsdecode(p), self._area.project)}
+        # A script may append a suffix to the name of a temporary file.
+        temporary = tuple(map(os.fsencode, self._fetched.temporary))
+        caches.update(path for path in plan.foreign if path.startswith(temporary))
         needed = [path for path in sorted(paths - caches) if not is_log(os.fsdecode(path))]
         if not (needed or self._left):
             return MissingResults(tuple(sorted(paths)))
@@ -204,7 +208,10 @@ class Receipt:
 
     def _sending_remedy(self, directory: bytes) -> str:
         def is_general(path: Path) -> bool:
-            return is_general_directory(path) or Path(self._area.project).is_relative_to(path)
+            is_above = Path(self._area.project).is_relative_to(path)
+            return (
+                is_above or is_general_directory(path) or any(map(path.match, GENERAL_DIRECTORIES))
+            )
 
         if is_general(top := Path(os.fsdecode(directory))):
             return "Let the script write into the project, or give it the full path as an argument."
