@@ -170,8 +170,6 @@ def test_bad_label_on_a_device_pauses_the_job(
     assert "loss() in bad_label.py failed" in trained.err
     export = "export", "-o", tmp_path / "model.safetensors", "--state-dir", cluster.first.state_dir
     assert "rounds are saved" not in trained.err
-    if members == "ab":  # a machine that has lost its device fetches the state after the pause
-        cluster.wait_for(lambda: cluster.first.status()["checkpoint"], 60, "the checkpoint")
     exported = greedw(*export, limit_s=60)
     if "--together" in options:  # the only replica has committed rounds after its checkpoint
         assert "its copy of the newest weights is lost" in exported.err, exported

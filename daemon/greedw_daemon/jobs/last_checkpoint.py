@@ -20,8 +20,6 @@ from greedw_p2p.ids import JobId
 SAVE_TIMEOUT_S: Final = 55.0
 """Timeout of a wait for the last checkpoint. The time to transfer a large state is added."""
 
-_DELAYED_STATES: Final = frozenset({JobStage.FINISHED, JobStage.STOPPED})
-
 
 class LastCheckpoint:
     """Delays the reported end of the latest job until its final state is saved locally."""
@@ -36,7 +34,7 @@ class LastCheckpoint:
         job = replace(job, save_error=status.error)
         if job.waits_for and job.run is None:  # a run's status has its own text
             job = replace(job, reason=job.reason or f"it waits for {job.waits_for}: {NO_ROOM_HINT}")
-        if status.pending and job.state in _DELAYED_STATES:
+        if status.pending and job.state.has_ended:
             reason = f"it is {job.state}; {status.pending}"
             job = replace(job, state=JobStage.RUNNING, reason=reason, saving=True)
         return job

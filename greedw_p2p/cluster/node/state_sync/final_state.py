@@ -119,9 +119,22 @@ class FinalStateTransfer:
         if search is None or search.job != job:
             return SaveStatus(error=checkpointing.error_of(job))
         # If the job ended before this incarnation, all holders of its state may be switched off.
-        if search.is_reported or job_id == self._job_ended_before_start:
+        is_old = job_id == self._job_ended_before_start
+        if search.is_reported or is_old or self._is_lost_with_fault(search):
             return SaveStatus(error=f"its final state was not fetched: {search.reason}")
         return SaveStatus(pending="this machine is fetching its final state")
+
+    def _is_lost_with_fault(self, search: _Search) -> bool:
+        """Return whether a fault has ended the job, and no reachable member has kept its state."""
+        context, ledger = self._context, self._context.ledger
+        if ledger is None or search.job.phase in {JobPhase.FINISHED, JobPhase.STOPPED}:
+            return False
+        peers = (context.peers.get(m) for m in ledger.config.ids if context.peers.is_reachable(m))
+        heartbeats = (peer.heartbeat for peer in peers if peer is not None)
+        return search.holder is None and not any(
+            one is not None and (one.state or one.committed < ledger.job_changed_at)
+            for one in heartbeats
+        )
 
     def tick(self) -> None:
         """Ask the next peer, or fail the current one if it timed out or is unreachable."""

@@ -89,6 +89,30 @@ def test_samples_that_make_a_member_lose_its_device_reach_no_other_member() -> N
     assert job.reason.startswith("round 6 has failed: assertion (on host-1)")
 
 
+@pytest.mark.parametrize("has_survivor", [True, False])
+def test_paused_jobs_checkpoint_is_pending_only_while_a_member_has_its_state(
+    has_survivor: bool,
+) -> None:
+    cluster, lost = formed(), Diagnosis(Cause.DEVICE_LOST)
+    host = cluster.hosts[2]
+    cluster.hosts[1].infinite_rounds = frozenset({3})
+    cluster.hosts[1].program.adjust_metrics = lambda number, sums: (
+        replace(sums, loss_sum=math.nan, fault="assertion", diagnosis=lost) if number == 3 else sums
+    )
+    job = cluster.submit(0, epochs=5)
+    cluster.run_until(lambda: any(one.round for one in cluster.jobs(2)), within_us=20 * SECOND_US)
+    host.crash_worker(job, "its device is lost", restart_after_us=60 * SECOND_US)
+    cluster.run_until(lambda: cluster.job_state(2) == "paused", within_us=20 * SECOND_US)
+    assert host.node.save_status(job).pending
+    for number in () if has_survivor else (0, 1):
+        cluster.crash(number)
+
+    cluster.run_until(lambda: not host.node.save_status(job).pending, within_us=10 * SECOND_US)
+
+    rounds = [checkpoint.entry.job.next_round for _, checkpoint in host.disk.checkpoints()]
+    assert (3 in rounds, not host.node.save_status(job).error) == (has_survivor, has_survivor)
+
+
 def test_first_non_finite_round_pauses_the_job_and_another_job_can_start() -> None:
     cluster = formed()
     cluster.hosts[2].infinite_rounds = frozenset({6})
