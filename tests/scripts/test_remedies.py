@@ -387,6 +387,20 @@ file.close()
 """
 
 
+def test_closed_data_is_an_error_with_the_remedy_if_the_run_needs_its_job(run):
+    source = CLOSED_DATA.format(leaving="file.close(); break").replace(
+        "print(", "with contextlib.suppress(Exception): model[0].weight.sum()\nprint("
+    )
+    Path("script.py").write_text(f"{PRELUDE}import contextlib{source}")
+
+    done = run("--together script.py")
+
+    assert (done.code, done.out, "Traceback" in done.err) == (1, "", False), done
+    errors = " ".join(done.err.split())
+    assert "now fail with ValueError('the file is closed')" in errors, errors
+    assert "keep the training's data open" in errors, errors
+
+
 def test_second_machine_computes_without_a_restart_if_the_data_stays_open(run):
     Path("script.py").write_text(PRELUDE + CLOSED_DATA.format(leaving="file.close(); break"))
     errors = " ".join(run("--env OWN_STEPS=5 script.py").err.split())

@@ -452,8 +452,13 @@ class RemoteTraining:
         try:
             follower.catch_up(self._pending, announce or (lambda: None))
         except Exception as error:
-            if self._run.survives_failures and not belongs_to_script(error):
-                self._force_restart(error if announce else _late_failure(error))
+            if belongs_to_script(error):
+                raise
+            late = None if announce else _late_failure(error)
+            if self._run.survives_failures:
+                self._force_restart(late or error)
+            elif late is not None:  # no handler of the script may continue with these weights
+                _exit_with(late)
             raise
 
     def _announce_failure(self, follower: JobFollower, error: Exception) -> None:
@@ -539,14 +544,14 @@ def _recomputed_steps(follower: JobFollower) -> str:
     )
 
 
-def _late_failure(error: Exception) -> Exception:
+def _late_failure(error: Exception) -> ProgramError | None:
     """Explain a failure of the script's code in steps that are computed after its training."""
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
     if package_name(frame) in GREEDW_MODULES:
-        return error
+        return None
     return ProgramError(
         f"its last steps must be computed again, and now fail with {error!r}",
-        hint="to avoid a restart, keep the training's data open until the weights are saved",
+        hint="to avoid this, keep the training's data open until the weights are saved",
     )
 
 

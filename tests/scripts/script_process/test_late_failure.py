@@ -65,7 +65,7 @@ def test_reason_has_the_scripts_error_and_the_remedy(call, tmp_path):
     assert reason.startswith(
         "its last steps must be computed again, and now fail with ValueError('the file is closed')"
     )
-    assert "avoid a restart, keep the training's data open until the weights are saved" in reason
+    assert "avoid this, keep the training's data open until the weights are saved" in reason
 
 
 def test_script_needs_no_restart_after_that_remedy(call, tmp_path):
