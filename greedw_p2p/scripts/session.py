@@ -138,6 +138,7 @@ class ScriptSession:
     ) -> TrainingRole:
         """Begin a training call of the script. ``check`` raises ProgramError for an obstacle."""
         from greedw_p2p.scripts.libraries.library_checks import LibraryCheck  # noqa: PLC0415
+        from greedw_p2p.scripts.machine.thread_state import check_interception  # noqa: PLC0415
         from greedw_p2p.scripts.objects import side_effects  # noqa: PLC0415
         from greedw_p2p.scripts.refusals.rank_advice import FRAMEWORKS, RANK_ADVICE  # noqa: PLC0415
 
@@ -152,6 +153,7 @@ class ScriptSession:
                 self._libraries = LibraryCheck(kind)
                 self._libraries.check_imported()
                 RANK_ADVICE.framework = FRAMEWORKS.get(kind, "")
+                check_interception()
                 check()
         return TrainingRole.JOB if self.is_training else TrainingRole.OWN
 

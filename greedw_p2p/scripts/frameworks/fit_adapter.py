@@ -34,6 +34,7 @@ from greedw_p2p.scripts.frameworks.lightning_values import (
 )
 from greedw_p2p.scripts.frameworks.member_outputs import dummy_loggers, silence_lightning
 from greedw_p2p.scripts.frameworks.order_start import observe_loader, resume_loader
+from greedw_p2p.scripts.inputs.framework_counters import CounterWatch
 from greedw_p2p.scripts.loaders.evaluations import Evaluations, EvaluationSeeds, SeedDraws
 from greedw_p2p.scripts.loaders.loader_hooks import LoaderHooks
 from greedw_p2p.scripts.loaders.loader_layers import base_of
@@ -45,11 +46,13 @@ from greedw_p2p.scripts.recipes.loss_scale import LossScale
 from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler, repeatable_schedulers
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Recipe
 from greedw_p2p.scripts.script_code.origins import class_names
+from greedw_p2p.scripts.script_process.divergence import OTHER_COUNTERS
 from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
 from greedw_p2p.scripts.session import ScriptSession, TrainingRole
 from greedw_p2p.scripts.values.none_returns import may_return_none
 
 _CALLBACK_CLASS: Final = "GreedwCallback"
+_COUNTERS: Final = ("global_step", "current_epoch", "is_last_batch")
 _UNSUPPORTED_CALLBACKS: Final = frozenset(
     {"BatchSizeFinder", "GradientAccumulationScheduler", "LearningRateFinder"}
 )
@@ -172,7 +175,7 @@ class _FitAdapter:
         self._batch_stamp: object = None
         self._awaits_backward = False
         self._scaler: Any = None
-        self._position, self._has_read_step = BatchPosition(0, 0), False
+        self._position, self._read_counters = BatchPosition(0, 0), set[str]()
         self._clocked_class = self._with_clock(type(trainer))
         self._values: Final = LightningValues(module, self._step_at)
         self._sigterm_handler: Final = signal.getsignal(signal.SIGTERM)
@@ -239,7 +242,8 @@ class _FitAdapter:
             discover=self._discover,
             script_schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
             find_obstacle=self._find_obstacle,
-            has_read_step=lambda: self._has_read_step,
+            has_read_step=lambda: bool(self._read_counters),
+            counters=[CounterWatch(trainer, _COUNTERS)],
         )
         # Lightning turns SIGTERM into exit code 0, so a reboot would stop the job as if complete.
         if signal.getsignal(signal.SIGTERM) is not self._sigterm_handler:
@@ -423,6 +427,11 @@ class _FitAdapter:
             remote_training.diverge("changed the optimizer, the accumulation or the clipping")
         total = remote_training.begin_batch(index)
         remote_training.note_batch(batch)
+        counters = self._counters_at(BatchPosition(step, index))
+        if total is not None and any(
+            getattr(trainer, n) != counters[n] for n in self._read_counters
+        ):
+            remote_training.diverge(OTHER_COUNTERS)
         if total is not None and (name := self._values.missing_monitor(remote_training.values())):
             remote_training.diverge(f"logged the monitored value {name} in only some batches")
         if total is None or not remote_training.is_following:
@@ -555,22 +564,19 @@ class _FitAdapter:
             trainer.__class__, trainer.loggers = own_class, own_loggers
 
     def _with_clock(self, own_class: type) -> type:
-        def step(_: object) -> int:
-            self._has_read_step = True
-            return self._position.step
+        def read(name: str, _: object) -> int:
+            self._read_counters.add(name)
+            return self._counters_at(self._position)[name]
 
-        def epoch(trainer: object) -> int:
-            assert self._recipe is not None
-            return step(trainer) // self._recipe.settings.steps_per_epoch
-
-        def is_last_batch(_: object) -> bool:
-            assert self._recipe is not None
-            self._has_read_step = True
-            return self._position.batch == self._recipe.settings.batches - 1
-
-        clocks = {"global_step": step, "current_epoch": epoch, "is_last_batch": is_last_batch}
-        members = {name: property(read) for name, read in clocks.items()}
+        members = {name: property(partial(read, name)) for name in _COUNTERS}
         return type(own_class.__name__, (own_class,), members)
+
+    def _counters_at(self, position: BatchPosition) -> dict[str, int]:
+        assert self._recipe is not None
+        settings = self._recipe.settings
+        epoch = position.step // settings.steps_per_epoch
+        is_last = position.batch == settings.batches - 1
+        return dict(zip(_COUNTERS, (position.step, epoch, is_last), strict=True))
 
 
 @contextmanager

@@ -112,6 +112,7 @@ def take_steps(
 
     def call_loss_function(batch: Batch) -> object:
         restore_modes()
+        torch.clear_autocast_cache()  # the loop's body may have changed or evaluated the model
         return loss_function(model, batch)
 
     def discover() -> None:
@@ -202,6 +203,7 @@ def _steps(
         elif not step % settings.steps_per_epoch:
             _draw_loader_seed()
         recipe.optimizer.step()
+        torch.clear_autocast_cache()  # an autocast around the loop would keep the old weights
         recipe.optimizer.zero_grad()
         step_schedulers(recipe.schedulers, step + 1)
         loss, recorded = result

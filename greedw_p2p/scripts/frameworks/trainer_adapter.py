@@ -34,6 +34,7 @@ from greedw_p2p.scripts.recipes.loss_scale import LossScale
 from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler, repeatable_schedulers
 from greedw_p2p.scripts.recipes.recipe import Recipe
 from greedw_p2p.scripts.script_code.origins import class_names
+from greedw_p2p.scripts.script_process.divergence import OTHER_COUNTERS
 from greedw_p2p.scripts.script_process.model_traversals import (
     OperationCounter,
     ensure_training_mode,
@@ -238,6 +239,9 @@ class _TrainerAdapter:
         index = step % settings.steps_per_epoch * settings.accumulate + self._batches_done
         needs_norm = self._values.logs_next_step(settings.steps_per_epoch)
         loss = remote_training.begin_batch(index, needs_norm=needs_norm)
+        if loss is not None and self._loss.has_other_position(step):
+            remote_training.diverge(OTHER_COUNTERS)
+            loss = None
         remote_training.note_batch(inputs)
         batches = settings.batches_in(step)
         if self._scalers and not self._batches_done:

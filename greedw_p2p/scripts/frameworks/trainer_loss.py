@@ -28,11 +28,14 @@ from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
 from greedw_p2p.scripts.checks.noise import is_repeated
 from greedw_p2p.scripts.frameworks.hugging_face_restart import HuggingFaceTrainer
 from greedw_p2p.scripts.frameworks.trainer_values import TrainerValues
+from greedw_p2p.scripts.inputs.framework_counters import CounterWatch
 from greedw_p2p.scripts.objects.side_effects import assigned
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Loss, Recipe
 
 _STEP_ATTRIBUTES: Final = frozenset({"global_step", "epoch", "__dict__", "__reduce_ex__"})
 """The attributes of a trainer's state through which a loss can read or copy its step."""
+
+_BATCH_ATTRIBUTES: Final = frozenset({"sync_gradients", "end_of_dataloader"})
 
 _ITEM_FACTOR: Final = 2**24
 """A test multiplies the items by this power of two. That changes no rounding error, and enlarges
@@ -65,14 +68,18 @@ class TrainerLoss:
         self._own_step: Final = trainer.training_step
         self._values: Final = values
         self._recipe: Recipe | None = None
-        self._has_read_step = False
+        self._read_counters: Final = set[str]()
         self._normalization = _Normalization()
 
     def bind(self, recipe: Recipe) -> Recipe:
         """Return the trainer's recipe, completed with the properties of its loss."""
         self._recipe = replace(
             recipe,
-            has_read_step=lambda: self._has_read_step,
+            has_read_step=lambda: bool(self._read_counters),
+            counters=[
+                CounterWatch(self._trainer.state, _STEP_ATTRIBUTES),
+                CounterWatch(self._trainer.accelerator.gradient_state, _BATCH_ATTRIBUTES),
+            ],
             find_obstacle=self._find_obstacle,
             needs_step_items=lambda: bool(self._normalization.obstacle),
             count_items=self._count_items,
@@ -93,12 +100,12 @@ class TrainerLoss:
         items = self._count_items([batch])
         batches = position.batches or 1
         if items is None:
-            return self._captured_loss(batch, position.step, None, batches) * batches
+            return self._captured_loss(batch, position, None) * batches
         if position.step_items is not None:
             return self._counted_loss(batch, position, items, position.step_items)
         is_weighted = self._normalization.is_weighted
         divisor = items.clamp(min=1) if is_weighted else items
-        loss = self._captured_loss(batch, position.step, divisor, batches)
+        loss = self._captured_loss(batch, position, divisor)
         if position.batches and not self._normalization.obstacle:
             self._check_terms(loss, divisor)
         return (loss * divisor, float(items)) if is_weighted else loss * batches
@@ -109,7 +116,7 @@ class TrainerLoss:
         """Return the loss for the true count, scaled so that the job adds up the batches."""
         # With --micro-batch, a part stands for its batch, so it gets its fraction of the count.
         count = step_items.clone() if position.fraction == 1 else step_items * position.fraction
-        loss = self._captured_loss(batch, position.step, count, position.batches)
+        loss = self._captured_loss(batch, position, count)
         if not self._normalization.is_weighted:
             return loss * position.batches
         total = float(step_items)
@@ -135,7 +142,7 @@ class TrainerLoss:
     def discover(self, recipe: Recipe) -> None:
         """Find the normalization, which depends on the model, the subclass and the release."""
         found = self._normalization_at(recipe, 0)
-        if self._has_read_step and not found.obstacle:
+        if self._read_counters and not found.obstacle:
             late = self._normalization_at(recipe, recipe.settings.steps - 1)
             change = "" if late.is_weighted == found.is_weighted else _MIXED
             terms = max(found.terms, late.terms)
@@ -158,7 +165,7 @@ class TrainerLoss:
             batch, items = self._batch_with_items(recipe, size)
             if items is None:
                 return _Normalization()
-            loss = self._captured_loss(batch, step, items * _ITEM_FACTOR, 1)
+            loss = self._captured_loss(batch, BatchPosition(step, 0), items * _ITEM_FACTOR)
             terms = count_terms(loss, float(items) * _ITEM_FACTOR)
             remainder = float(loss.detach())
             del loss  # frees its graph before the next pass
@@ -182,7 +189,7 @@ class TrainerLoss:
     def _plain_loss(self, recipe: Recipe, step: int, size: int) -> float:
         with recipe.dry_run(), torch.enable_grad():
             batch, items = self._batch_with_items(recipe, size)
-            return float(self._captured_loss(batch, step, items, 1).detach())
+            return float(self._captured_loss(batch, BatchPosition(step, 0), items).detach())
 
     def _batch_with_items(self, recipe: Recipe, size: int) -> tuple[Batch, Tensor | None]:
         batch = items = None
@@ -198,38 +205,47 @@ class TrainerLoss:
         _, items = trainer.get_batch_samples(iter(batches), len(batches), trainer.args.device)
         return None if items is None else torch.as_tensor(items)
 
-    @contextmanager
-    def _watching_step(self) -> Generator[None]:
-        """Record whether the trainer's step or epoch is read."""
+    def has_other_position(self, step: int) -> bool:
+        """Return whether the loss reads counters that differ from the members' in this step."""
         state = self._trainer.state
-        own_class = state.__class__
+        is_same = state.global_step == step and math.isclose(state.epoch, self._epoch_at(step))
+        return bool(self._read_counters) and not is_same
 
-        def read(_: object, name: str) -> object:
-            if name in _STEP_ATTRIBUTES:
-                self._has_read_step, state.__class__ = True, own_class
-            return own_class.__getattribute__(state, name)
-
-        state.__class__ = type(own_class.__name__, (own_class,), {"__getattribute__": read})
-        try:
-            yield
-        finally:
-            state.__class__ = own_class
-
-    def _captured_loss(self, batch: Batch, step: int, items: Tensor | None, batches: int) -> Tensor:
-        """Return the loss that ``training_step`` would backpropagate in a step of ``batches``."""
+    def _epoch_at(self, step: int) -> float:
+        """Return the trainer's epoch after some steps. It counts the fraction in batches."""
         assert self._recipe is not None, "bind precedes the first call"
+        settings = self._recipe.settings
+        epochs, steps = divmod(step, settings.steps_per_epoch)
+        return epochs + steps * settings.accumulate / settings.batches
+
+    @contextmanager
+    def _at(self, position: BatchPosition) -> Generator[None]:
+        """Give the trainer the counters of a position, and record whether they are read."""
+        assert self._recipe is not None, "bind precedes the first call"
+        trainer, settings = self._trainer, self._recipe.settings
+        gradients = trainer.accelerator.gradient_state
+        ends_step = position.batch % settings.accumulate + 1 >= position.batches
+        ends_epoch = (position.step + 1) % settings.steps_per_epoch == 0
+        with (
+            assigned(gradients, sync_gradients=ends_step),
+            assigned(gradients.active_dataloader, end_of_dataloader=ends_epoch),
+            assigned(trainer.state, global_step=position.step, epoch=self._epoch_at(position.step)),
+            assigned(trainer, current_gradient_accumulation_steps=position.batches or 1),
+            self._recipe.watching_counters(self._read_counters),
+        ):
+            yield
+
+    def _captured_loss(self, batch: Batch, position: BatchPosition, items: Tensor | None) -> Tensor:
+        """Return the loss that ``training_step`` would backpropagate."""
         trainer, losses = self._trainer, list[Tensor]()
-        epoch = step / self._recipe.settings.steps_per_epoch
 
         def capture(loss: Tensor, **_: object) -> None:
             losses.append(loss)
 
         with (
-            assigned(trainer.state, global_step=step, epoch=epoch),
-            self._watching_step(),
+            self._at(position),
             self._values.recording(),
             patches.replace(trainer.accelerator, "backward", capture),
-            assigned(trainer, current_gradient_accumulation_steps=batches),
         ):
             self._own_step(trainer.model_wrapped, copy_batch(batch), items)
         if len(losses) != 1:

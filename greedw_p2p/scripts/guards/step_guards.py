@@ -145,6 +145,11 @@ class InputGuard:
             )
         if uses := self._recipe.metric_uses:
             return uses[0].describe(self._recipe.values.statistics_remedy)
+        if counters := self._recipe.outside_reads:
+            return (
+                f"a step reads the trainer's {min(counters)} outside the loss, as in its data set, "
+                "its collate_fn or its backward pass. To train on the cluster, read it in the loss"
+            )
         if error := self._probe.recorded.error:
             return f"a step on the first samples fails with {error}"
         for result in self._carried, self._written:

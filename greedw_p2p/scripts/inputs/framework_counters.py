@@ -3,8 +3,13 @@
 Attributes that no step reads need no entry (``unread_variables.py``). These are read by steps or
 by greedw's adapters, or belong to objects that are not watched, such as a compiled model. Each
 entry has been checked against its framework's source.
+
+The counters of the training's position do affect results. An adapter sets them for each call of the
+loss, and a ``CounterWatch`` finds the code that reads them.
 """
 
+from collections.abc import Container, Generator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Final
 
@@ -45,3 +50,30 @@ def counters_of(kind: type) -> frozenset[str]:
         classes = _COUNTERS.get(str(base.__module__).partition(".")[0], {})
         names += *classes.get(base.__name__, ()), *classes.get("*", ())
     return frozenset(names)
+
+
+class CounterWatch:
+    """Finds out whether some code reads certain attributes of a framework's object."""
+
+    def __init__(self, owner: object, names: Container[str]) -> None:
+        self._owner: Final = owner
+        self._reads: set[str] = set()
+        own_class = owner.__class__
+
+        def read(_: object, name: str) -> object:
+            if name in names:
+                self._reads.add(name)
+                owner.__class__ = own_class  # the code may be about to copy the object
+            return own_class.__getattribute__(owner, name)
+
+        self._class: Final = type(own_class.__name__, (own_class,), {"__getattribute__": read})
+
+    @contextmanager
+    def watching(self, reads: set[str]) -> Generator[None]:
+        """Add the first attribute that is read to ``reads``, unless an inner context gets it."""
+        outer = self._owner.__class__, self._reads
+        self._owner.__class__, self._reads = self._class, reads
+        try:
+            yield
+        finally:
+            self._owner.__class__, self._reads = outer

@@ -18,6 +18,7 @@ import inspect
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from types import CellType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any, Final
@@ -64,7 +65,7 @@ from greedw_p2p.scripts.script_code.profiling import paused_collection
 
 _UNNAMED_DEPTH_MAX: Final = 3
 _TABLES: Final[Any] = frozenset({dict, OrderedDict, set})
-_TRANSPARENT: Final[Any] = (*CONTAINERS, CellType, FunctionType, MappingProxyType)
+_TRANSPARENT: Final[Any] = (*CONTAINERS, CellType, ContextVar, FunctionType, MappingProxyType)
 """Code reads the parts of these without naming an attribute."""
 
 _PLAIN_SCALARS: Final[Any] = frozenset({type(None), bool, int, float, str})

@@ -170,6 +170,10 @@ def _autograd_rows() -> Iterator[PrivateName]:
     yield from _rows(_module("torch"), _SCRIPTS, "_C.DisableTorchFunction")
     yield from _rows(_module("torch"), _SCRIPTS, "_C.DisableTorchFunctionSubclass")
     yield from _rows(_module("torch"), _SCRIPTS, "_C._dynamo.guards.dict_version")
+    yield from _rows(
+        _module("torch"), _SCRIPTS, "overrides._get_current_function_mode_stack",
+        "utils._python_dispatch._get_current_dispatch_mode_stack",
+    )
     yield from _rows(_module("torch"), _RANKS, "_C._current_graph_task_id")
     yield from _rows(_module("torch"), _RANKS, "_C.Future.then", "_C.Future.add_done_callback")
     yield from _rows(_module("torch"), _BOTH, "autograd._engine_run_backward")

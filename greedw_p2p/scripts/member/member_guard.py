@@ -50,13 +50,18 @@ class MemberGuard:
             ProgramError: it has read a variable whose value may be outdated. This replaces any
                 error that the value has caused.
         """
-        labels: set[str] = set()
+        labels, counters = set[str](), set[str]()
         uses: list[MetricUse] = []
         try:
-            with self._unread.watching(labels), watching_metrics(uses, is_dry_run=False):
+            with (
+                self._unread.watching(labels),
+                self._recipe.watching_counters(counters),
+                watching_metrics(uses, is_dry_run=False),
+            ):
                 yield
         finally:
-            names = ", ".join(sorted({*map(key_of, labels), *(one.subject for one in uses)}))
+            subjects = (one.subject for one in uses)
+            names = ", ".join(sorted({*map(key_of, labels), *counters, *subjects}))
             if names and not is_timing():  # only a running job reports the names to the script
                 raise ProgramError(
                     f"the step begins to read {names}", cause=Cause.READ_VARIABLE, subject=names

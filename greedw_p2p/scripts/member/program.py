@@ -51,6 +51,7 @@ from greedw_p2p.scripts.guards.outcome_check import is_checked
 from greedw_p2p.scripts.guards.write_checks import statistics_remedy
 from greedw_p2p.scripts.loaders.job_order import JobOrder
 from greedw_p2p.scripts.machine.script_device import naming_unsuitable_device
+from greedw_p2p.scripts.machine.thread_state import Arithmetic
 from greedw_p2p.scripts.member.admission import (
     Admission,
     admit,
@@ -100,6 +101,8 @@ class ScriptProgram(AdmittedProgram):
     creates_models = False
     sets_module_modes = declares_weight = True
     zero_loss = ZERO_LOSS
+    _arithmetic: Arithmetic | None = None
+    """That of the training call, once the set-up has reached it."""
 
     def _load(self, path: Path) -> Functions:
         try:
@@ -113,6 +116,8 @@ class ScriptProgram(AdmittedProgram):
 
         with self.wrap_errors("the set-up"):
             recipe = self._recipe = self._set_up(launch)
+        self._arithmetic = recipe.arithmetic
+        with self.wrap_errors("the set-up"):
             self.batch_size = recipe.orders.batch_size
             self._guard = MemberGuard(recipe, discards_writes=launch.discards_writes)
             self._terms = TermGuard(recipe.loss, recipe.dry_run)
@@ -450,8 +455,9 @@ class ScriptProgram(AdmittedProgram):
 
     @contextmanager
     def wrap_errors(self, operation: str, hint: str = "") -> Generator[None]:
-        """Convert the script's exceptions, and recognize those that the device causes."""
-        with naming_unsuitable_device(), super().wrap_errors(operation, hint):
+        """Give the script's code its arithmetic, and convert its exceptions and the device's."""
+        arithmetic = nullcontext() if self._arithmetic is None else self._arithmetic.applied()
+        with naming_unsuitable_device(), super().wrap_errors(operation, hint), arithmetic:
             yield
 
     def guarding_step(self) -> AbstractContextManager[None]:
@@ -471,7 +477,7 @@ class ScriptProgram(AdmittedProgram):
         positions: Sequence[int] = (),
     ) -> list[Any]:
         """Read samples as a part of a step; raises ProgramError."""
-        with self.guarding_step():
+        with self.guarding_step(), self._recipe.arithmetic.applied():
             return super().samples(data, numbers, seed, epoch, split, positions=positions)
 
     def _collate(self, samples: list[Any]) -> Batch:

@@ -20,13 +20,13 @@ from greedw_p2p.compute.programs.batches import copy_batch
 from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.programs.seeding import seed_global_generators
 from greedw_p2p.compute.pytorch.devices import disable_cuda_graphs
-from greedw_p2p.compute.pytorch.model.compiled import graph_limits, set_graph_limits
 from greedw_p2p.compute.pytorch.tensors import Optimizer, torch
 from greedw_p2p.compute.shipping.launch import original_projects
 from greedw_p2p.scripts.libraries.library_checks import LibraryCheck
 from greedw_p2p.scripts.libraries.private_names import RunKind
 from greedw_p2p.scripts.loaders.reading import disable_loader_workers
 from greedw_p2p.scripts.machine.debugging import MEMBER_VARIABLES, disable_interaction
+from greedw_p2p.scripts.machine.thread_state import ThreadSettings
 from greedw_p2p.scripts.recipes.recipe import Recipe
 from greedw_p2p.scripts.recipes.recipe_summary import (
     ScriptLaunch,
@@ -38,14 +38,14 @@ from greedw_p2p.scripts.session import ScriptSession
 class ScriptThread:
     """The thread that runs a script. It never runs at the same time as its caller."""
 
+    _settings: ThreadSettings
+
     def __init__(self, launch: ScriptLaunch, directory: Path) -> None:
         self._launch, self._directory = launch, directory
         self._events: queue.Queue[Recipe | BaseException | None] = queue.Queue()
         self._may_continue = threading.Event()
         self._batches: list[Batch] = []
         self._hook: Any = None
-        self._default_device = torch.device("cpu")
-        self._graph_limits: dict[str, int] = {}
         self._seed_batch: Callable[[int], None] = seed_global_generators
 
     def start(self) -> Recipe:
@@ -62,9 +62,7 @@ class ScriptThread:
             recipe = self._next_event(thread.start)
         assert recipe is not None, "a recipe precedes the first optimizer step"
         self._hook.remove()
-        if self._default_device.type != "cpu":  # each thread has its own
-            torch.set_default_device(self._default_device)
-        set_graph_limits(self._graph_limits)
+        self._settings.adopt()
         return recipe
 
     def compute_first_step(self, optimizer: Optimizer) -> list[Batch]:
@@ -104,8 +102,7 @@ class ScriptThread:
     def _begin(self, recipe: Recipe) -> None:
         recipe.orders.adopt(self._launch.order)
         recipe.discover()
-        self._seed_batch, self._default_device = recipe.seed, torch.empty(0).device
-        self._graph_limits = graph_limits()
+        self._seed_batch, self._settings = recipe.seed, ThreadSettings()
         self._events.put(recipe)
         self._may_continue.wait()
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 from greedw_p2p.compute.program_errors import ProgramError, wrap_user_errors
 from greedw_p2p.compute.programs.host import ProgramHost
 from greedw_p2p.compute.pytorch.devices import select_device
-from greedw_p2p.compute.pytorch.tensors import Module, Role, slots_of, torch
+from greedw_p2p.compute.pytorch.tensors import Module, Role, slots_of
 from greedw_p2p.compute.shipping.launch import Argv
 from greedw_p2p.scripts.member.admission import Admission
 from greedw_p2p.scripts.member.program import ScriptProgram
@@ -32,8 +32,7 @@ class ThreadProgram(ScriptProgram):
     def __init__(self, path: Path, objects: SharedObjects, host: ProgramHost) -> None:
         """Adopt the script's recipe; raises ProgramError."""
         self._objects: Final = objects
-        if objects.default_device.type != "cpu":
-            torch.set_default_device(objects.default_device)
+        objects.thread_settings.adopt()
         super().__init__(path)
         if self.own_device is None and select_device(host).type != "cpu":
             raise ProgramError("the script's model is on the CPU, and a worker would use the GPU")

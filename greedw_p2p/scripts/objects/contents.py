@@ -11,6 +11,7 @@ from array import ArrayType
 from collections import UserDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from enum import Enum
 from functools import lru_cache, partial
 from operator import is_
@@ -135,11 +136,20 @@ def parts_of(value: Any) -> Mapping[Any, Any]:  # noqa: ANN401, PLR0911
     if kind is FunctionType:
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         return {"__defaults__": value.__defaults__, **value.__dict__, **dict(cells)}
+    if kind is ContextVar:
+        return {"value": _value_of(value)}
     if kind is MappingProxyType:
         return {_PROXIED: mapping_behind(value)}
     if is_shared_block(kind):
         return {SHARED_BYTES: _array_of(value)}
     return _attributes_and_slots(owner_of(value))
+
+
+def _value_of(variable: ContextVar[object]) -> object:
+    try:
+        return variable.get()
+    except LookupError:
+        return None
 
 
 def owner_of(value: Any) -> Any:  # noqa: ANN401
@@ -180,7 +190,7 @@ def _has_only_attributes(kind: type) -> bool:
     return not (is_special or is_shared_block(kind) or _slots_of(kind))
 
 
-_SPECIAL_TYPES: Final[Any] = (type, FunctionType, MappingProxyType)
+_SPECIAL_TYPES: Final[Any] = (type, ContextVar, FunctionType, MappingProxyType)
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {
     CellType: ("cell_contents",),
     MethodType: ("__self__", "__func__"),
@@ -203,6 +213,8 @@ def set_part(owner: Any, key: Any, value: object) -> None:  # noqa: ANN401
         owner.pop(key, None)
     elif is_a(owner, dict | list | deque):
         owner[key] = value
+    elif is_a(owner, ContextVar):
+        owner.set(value)
     elif is_a(owner, type):
         delattr(owner, key) if value is MISSING else setattr(owner, key, value)
     else:

@@ -120,7 +120,7 @@ def same_groups(optimizer: Optimizer) -> Generator[None]:
 
 
 @contextmanager
-def assigned(owner: object, **values: object) -> Generator[None]:
+def assigned(owner: object, /, **values: object) -> Generator[None]:
     """Set variables of an object for the context. A library's functions need ``patches``."""
     attributes = attributes_of(owner)
     before = {name: attributes[name] for name in values if name in attributes}

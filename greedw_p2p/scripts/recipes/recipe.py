@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import starmap
@@ -24,6 +24,7 @@ from greedw_p2p.compute.pytorch.tensors import Module, Optimizer, Tensor, flatte
 from greedw_p2p.description.program_settings import Precision, ScriptSettings
 from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
 from greedw_p2p.scripts.inputs.first_call import FirstCall, FirstCallSetting
+from greedw_p2p.scripts.inputs.framework_counters import CounterWatch
 from greedw_p2p.scripts.inputs.input_records import (
     COLLATE_ROOT,
     DATA_ROOT,
@@ -47,6 +48,7 @@ from greedw_p2p.scripts.loaders.reading import collate_of, dataset_of, global_ge
 from greedw_p2p.scripts.loaders.sample_orders import SamplerOrders
 from greedw_p2p.scripts.machine.debugging import without_breakpoints
 from greedw_p2p.scripts.machine.discarded_output import without_own_output
+from greedw_p2p.scripts.machine.thread_state import Arithmetic
 from greedw_p2p.scripts.objects.contents import (
     ARRAYS,
     SCALARS,
@@ -130,6 +132,12 @@ class Recipe:
     has_read_step: Callable[[], bool] = lambda: False
     """Returns whether any call of ``prepare`` or ``loss`` has used its position's step."""
 
+    counters: Sequence[CounterWatch] = ()
+    """The framework's step and epoch, which are right only in ``prepare`` and ``loss``."""
+
+    outside_reads: set[str] = field(default_factory=set[str])
+    """The counters that the observed step has read elsewhere, such as in its ``collate``."""
+
     needs_step_items: Callable[[], bool] = lambda: False
     count_items: Callable[[Sequence[Batch]], Tensor | None] = lambda _: None
     """Returns the count over a step's batches by which the framework normalizes their losses."""
@@ -172,6 +180,7 @@ class Recipe:
     script_state: Sequence[Tensor] = ()
     """For a worker thread, the script's memory of the state. Views of it share its versions."""
 
+    arithmetic: Arithmetic = field(default_factory=Arithmetic)
     _searches: list[InputSearch] = field(default_factory=list[InputSearch])
     """The one search, which all copies of a recipe share."""
 
@@ -279,13 +288,22 @@ class Recipe:
         self.orders.begin_copy()  # a sampler may read the script's variables too
         self.seed(0)
         states = [self.orders.global_states()]
-        attempt(lambda: self.dataset[0])
-        states.append(self.orders.global_states())
-        loss = self.small_loss(0, is_mean=True)  # it sets the same seed after reading its samples
-        # Hooks may write too. ``probe_step`` repeats this pass, and reports its error.
-        attempt(gradient_norm, loss, self.model, self.optimized)
+        with self.watching_counters(self.outside_reads):
+            attempt(lambda: self.dataset[0])
+            states.append(self.orders.global_states())
+            loss = self.small_loss(0, is_mean=True)  # it sets the same seed after its samples
+            # Hooks may write too. ``probe_step`` repeats this pass, and reports its error.
+            attempt(gradient_norm, loss, self.model, self.optimized)
         self.orders.has_random_steps = states != [self.orders.global_states()] * 2
         return float(loss.detach())
+
+    @contextmanager
+    def watching_counters(self, reads: set[str]) -> Generator[None]:
+        """Return a context in which a read of one of the ``counters`` adds to ``reads``."""
+        with ExitStack() as stack:
+            for watch in self.counters:
+                stack.enter_context(watch.watching(reads))
+            yield
 
     def gradient_norm(self, loss: Tensor) -> float:
         """Return the norm of a loss's gradient, and leave the parameters' gradients unchanged."""
@@ -483,6 +501,7 @@ class Recipe:
         with (
             without_breakpoints(),
             without_own_output(),
+            self.arithmetic.applied(),
             seeded(0),
             self.generators.restoring(),
             watching_metrics(self.metric_uses, is_dry_run=True),

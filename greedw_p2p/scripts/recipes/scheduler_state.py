@@ -7,7 +7,8 @@ own. ``scheduler_variables.py`` covers what a scheduler reaches through referenc
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from enum import Enum
 from functools import partial
 from types import FunctionType
@@ -20,6 +21,7 @@ from greedw_p2p.compute.programs.type_guards import attributes_of
 from greedw_p2p.compute.pytorch.tensors import torch
 from greedw_p2p.scripts.inputs.input_records import Path
 from greedw_p2p.scripts.objects.contents import MISSING, copy_content, is_a, parts_of, set_part
+from greedw_p2p.scripts.objects.side_effects import assigned
 from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler, Scheduler
 from greedw_p2p.scripts.script_code.origins import class_of
 
@@ -86,6 +88,22 @@ def methods_of(value: object) -> list[FunctionType]:
 def owned_objects(scheduler: Scheduler) -> list[Any]:
     """Return a scheduler, and the schedulers and callable objects that it owns."""
     return [scheduler, *(value for _, value in objects_of(scheduler) if is_owned_object(value))]
+
+
+class SchedulerCounters:
+    """The schedulers' current attributes, such as ``last_epoch``, which a loss may read."""
+
+    def __init__(self, schedulers: Iterable[PeriodicScheduler]) -> None:
+        objects = (one for scheduler, _ in schedulers for one in owned_objects(scheduler))
+        self._attributes: Final = [(one, dict(attributes_of(one))) for one in objects]
+
+    @contextmanager
+    def restored(self) -> Generator[None]:
+        """Return a context in which the schedulers have these attributes again."""
+        with ExitStack() as stack:
+            for owner, attributes in self._attributes:
+                stack.enter_context(assigned(owner, **attributes))
+            yield
 
 
 def copy_owned(value: Any, copies: dict[int, Any]) -> Any:  # noqa: ANN401

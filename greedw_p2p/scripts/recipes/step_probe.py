@@ -29,6 +29,7 @@ from greedw_p2p.scripts.recipes.checked_outcome import (
 )
 from greedw_p2p.scripts.recipes.parameter_gradients import gradient_hooks
 from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.scheduler_state import SchedulerCounters
 
 _SAMPLES_READ: Final = 16
 
@@ -107,7 +108,7 @@ class StepProbe:
     def __init__(self, recipe: Recipe, step: int, *, needs_job: bool) -> None:
         self._recipe, self._step = recipe, step
         self._probe: Final = partial(probe_step, recipe, needs_job=needs_job)
-        self._groups = self._settings()
+        self._groups, self._counters = self._settings(), SchedulerCounters(recipe.schedulers)
         self.recorded = StepOutcome(math.nan, math.nan, math.nan, math.nan)
         self.has_repeated_loss = False
         """Whether the first probe has given the loss of the recipe's observed step."""
@@ -142,7 +143,7 @@ class StepProbe:
     ) -> StepOutcome:
         """Record a probe at the current weights."""
         self._step = step
-        self._groups = self._settings()
+        self._groups, self._counters = self._settings(), SchedulerCounters(self._recipe.schedulers)
         self.recorded = self._probe(step, observe, hides=hides, watches_draws=True)
         return self.recorded
 
@@ -155,8 +156,8 @@ class StepProbe:
         self, observe: Callable[[], None] = lambda: None, hides: Sequence[Place] = ()
     ) -> StepOutcome:
         """Compute a probe at the recorded step."""
-        # The loss may read the learning rate, which has its own guard.
-        with ExitStack() as stack:
+        # The loss may read the schedule, which has its own guard.
+        with self._counters.restored(), ExitStack() as stack:
             for group, recorded in zip(
                 self._recipe.optimizer.param_groups, self._groups, strict=False
             ):

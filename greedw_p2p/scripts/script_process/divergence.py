@@ -43,6 +43,9 @@ class Divergence(NamedTuple):
         )
 
 
+OTHER_COUNTERS: Final = "read a step or an epoch that does not follow from its number of batches"
+"""A checkpoint may come from another batch size, or from an epoch that has ended early."""
+
 NOT_FASTER: Final = Divergence("taken its steps back")
 CHANGED_HOOKS: Final = Divergence("changed the hooks on its gradients", is_lasting=True)
 NOT_FINITE: Final = Divergence("reached a loss or a gradient that is not finite", is_lasting=True)

@@ -8,6 +8,9 @@ from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Final, NamedTuple, TypeVar
 
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.compute.pytorch.model.loss_terms import count_uses
+from greedw_p2p.compute.pytorch.tensors import torch
 from greedw_p2p.scripts.guards.first_step_record import FirstStepRecord
 from greedw_p2p.scripts.guards.schedule_guard import ScheduleGuard
 from greedw_p2p.scripts.guards.step_guards import InputGuard
@@ -24,10 +27,25 @@ ResultT = TypeVar("ResultT")
 
 def record_set_up(recipe: Recipe) -> ScriptChanges:
     """Record the inputs as a worker has them after the script's set-up."""
+    _check_cached_casts(recipe)
     recipe.discover()
     changes = ScriptChanges(recipe)
     recipe.average_rules[:] = recipe.expected_average_rules()
     return changes
+
+
+def _check_cached_casts(recipe: Recipe) -> None:
+    """Raise ProgramError if the script's steps reuse the first step's casts of the weights."""
+    if not recipe.arithmetic.is_in_autocast:
+        return
+    with recipe.dry_run(), torch.enable_grad():
+        first, second = (count_uses(recipe.small_loss(0)) for _ in range(2))
+    if any(node.name().startswith("ToCopy") for node in first.keys() & second.keys()):
+        raise ProgramError(
+            "the torch.autocast around the training call caches its casts of the weights, so all "
+            "steps compute with the first weights, also under python",
+            hint="pass cache_enabled=False to it, or use the trainer's own mixed precision instead",
+        )
 
 
 def check_steps(recipe: Recipe) -> None:

@@ -34,6 +34,7 @@ from greedw_p2p.scripts.inputs.earlier_files import reading_earlier_files
 from greedw_p2p.scripts.inputs.input_records import InputChange, Path, undone
 from greedw_p2p.scripts.inputs.step_files import describe_files
 from greedw_p2p.scripts.loaders.loader_layers import base_of
+from greedw_p2p.scripts.machine.thread_state import ThreadSettings
 from greedw_p2p.scripts.objects.contents import digest_of
 from greedw_p2p.scripts.objects.side_effects import assigned, seeded
 from greedw_p2p.scripts.recipes.checked_outcome import compute_outcome
@@ -104,6 +105,7 @@ class JobFollower:
         self._on_use: Final = on_use
         self._abort: Final = abort
         self._needs_job: Final = needs_job
+        self._thread_settings: Final = ThreadSettings()
         self.first_step: Final = max(recipe.settings.first_step, settings.first_step)
         self._probed_step = self.first_step
         self._verified_step = self.first_step
@@ -471,6 +473,11 @@ class JobFollower:
         The script's inputs have the members' values meanwhile. ``announce`` is called when
         ``loaded_step`` is the step after which the computation starts.
         """
+        self._thread_settings.run(partial(self._catch_up, pending, announce))
+
+    def _catch_up(
+        self, pending: Sequence[Callable[[], object]], announce: Callable[[], None]
+    ) -> None:
         if self._damage:
             raise CheckpointError(f"a step on this machine has changed {self._damage[0]}")
         recipe, optimizer = self._recipe, self._recipe.optimizer
@@ -496,6 +503,7 @@ class JobFollower:
                 return
             stack.enter_context(torch.enable_grad())
             stack.enter_context(torch.autocast(recipe.trained[0].device.type, enabled=False))
+            stack.enter_context(recipe.arithmetic.applied())
             stack.enter_context(seeded(seed_of(recipe.orders.seed, self.step)))
             self.compare_remaining_data()
             changes = self.changed_inputs()

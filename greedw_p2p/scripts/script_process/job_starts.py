@@ -207,8 +207,9 @@ class JobStarts:
             if not pending.claim_device():
                 unless_used.close()
                 self._queue(*self._examine_now(needs_state=needs_state), waits=pending.pays_to_wait)
-            elif pending.pays_to_wait:
-                self._offer(pending, *self._examine_now(needs_state=needs_state), waits=True)
+            # Checks after the first step would replace the casts that an autocast has cached.
+            elif (waits := pending.pays_to_wait) or recipe.arithmetic.is_in_autocast:
+                self._offer(pending, *self._examine_now(needs_state=needs_state), waits=waits)
             else:
                 self._observe(pending, needs_state=needs_state)
             unless_used.pop_all()

@@ -12,6 +12,7 @@ from greedw_p2p.scripts.objects.contents import MISSING, are_equal
 from greedw_p2p.scripts.objects.side_effects import same_groups
 from greedw_p2p.scripts.recipes.own_steps import StepBatches, compute_finite_gradient
 from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.scheduler_state import SchedulerCounters
 from greedw_p2p.scripts.recipes.used_settings import (
     Groups,
     have_settings,
@@ -46,6 +47,9 @@ class OutdatedWeights:
         self._groups: list[list[dict[str, Any]]] = []
         """The optimizer's settings in each step since the loaded one."""
 
+        self._counters: dict[int, SchedulerCounters] = {}
+        """The schedulers after each number of steps. A rollback needs those of one more state."""
+
         self._before_step: list[dict[str, Any]] = []
         self._script_groups: list[dict[str, Any]] = []
         """The script's own dicts, which ``catch_up`` takes out of the optimizer."""
@@ -66,6 +70,7 @@ class OutdatedWeights:
 
     def count_step(self) -> None:
         """Record an optimizer step that the script has taken without gradients."""
+        self._counters[self.step] = SchedulerCounters(self._recipe.schedulers)
         self.step += 1
         self._script_groups = list(self._recipe.optimizer.param_groups)
         groups = list(map(_copy_group, self._script_groups))
@@ -123,6 +128,7 @@ class OutdatedWeights:
                 loaded += tensors_of(average)
                 if is_restart and stored["buffers"] is not None:
                     update_now(average, model)
+        self._counters = {n: one for n, one in self._counters.items() if n >= self.loaded_step}
         self.loaded_step, self.loaded_s = self.step, time.monotonic()
         self._groups, self.updates = [], []
         return loaded
@@ -169,7 +175,8 @@ class OutdatedWeights:
             writes.apply(optimizer.param_groups)
             recipe.zero_grad()
             torch.clear_autocast_cache()  # an outer autocast context would keep the old weights
-            compute_finite_gradient(recipe, step, batches.of(step))
+            with self._counters[step].restored():
+                compute_finite_gradient(recipe, step, batches.of(step))
             optimizer.step()
             writes = _GroupWrites(recorded, optimizer.param_groups)
             self._update_averages(step + 1)

@@ -40,6 +40,7 @@ from greedw_p2p.scripts.script_code.own_code import is_own_module
 
 _COMPUTING_PACKAGES: Final = frozenset({
     "abc", "argparse", "array", "bisect", "builtins", "collections", "contextlib", "copy",
+    "contextvars",
     "dataclasses", "enum", "functools", "genericpath", "glob", "heapq", "io", "itertools", "json",
     "logging", "math", "mmap", "operator", "os", "pathlib", "pickle", "posix", "posixpath",
     "random", "re", "statistics", "string", "time", "types", "typing", "warnings",

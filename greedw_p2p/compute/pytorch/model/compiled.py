@@ -28,25 +28,13 @@ def compiled_graphs() -> int:
     return int(private_torch._dynamo.utils.counters["stats"]["unique_graphs"])  # noqa: SLF001
 
 
-def graph_limits() -> dict[str, int]:
-    """Return the limits of this thread. A newer PyTorch keeps its settings per thread."""
-    if not _is_imported():
-        return {}
-    return {name: getattr(private_torch._dynamo.config, name) for name in _LIMITS}  # noqa: SLF001
-
-
-def set_graph_limits(limits: dict[str, int]) -> None:
-    """Adopt the ``graph_limits`` of another thread."""
-    for name, limit in limits.items():
-        setattr(private_torch._dynamo.config, name, limit)  # noqa: SLF001
-
-
 def compiling_parts() -> AbstractContextManager[object]:
     """Return a context in which each of the program's graphs may exist for each size of a pass."""
     if not compiled_graphs():
         return nullcontext()
-    limits = {name: _PASS_SIZES_MAX * limit for name, limit in graph_limits().items()}
-    context: AbstractContextManager[object] = private_torch._dynamo.config.patch(limits)  # noqa: SLF001
+    config = private_torch._dynamo.config  # noqa: SLF001
+    limits = {name: _PASS_SIZES_MAX * getattr(config, name) for name in _LIMITS}
+    context: AbstractContextManager[object] = config.patch(limits)
     return context
 
 
