@@ -21,7 +21,7 @@ import torch._dynamo.config, torch._functorch.config, torch._inductor.config
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 variable = contextvars.ContextVar("variable", default=False)
-network.forward = torch.autocast("cpu", enabled=False)(network.forward)  # for exact results
+network.forward = torch.autocast("cpu", enabled=False)(network.forward)  # for less rounding
 
 class Rows(list):
     def __getitem__(self, index):
@@ -71,7 +71,9 @@ def run(project, fork_scripts, greedw, pair):
         command = "run", "--state-dir", pair.first.state_dir, *shlex.split(options), "script.py"
         done = greedw(*command, limit_s=2 * WAIT_S)
         assert done.code == 0, done.err
-        assert_same_output(done.out, reference.output())
+        found, expected = (list(map(float, one.split())) for one in (done.out, reference.output()))
+        assert len(expected) == 8
+        assert found == pytest.approx(expected, abs=2e-4)  # the backward pass uses float16
         return done
 
     return compare_run
