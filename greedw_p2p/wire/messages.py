@@ -59,7 +59,7 @@ from greedw_p2p.record import Record
 from greedw_p2p.reduction.parts import Contribution, FaultText, MetricSums
 from greedw_p2p.wire.pending_messages import JobPending, PendingJobLoaded
 
-PROTOCOL_VERSION = 19
+PROTOCOL_VERSION = 20
 
 ATTEMPTS_KEPT = 7
 """Maximum number of earlier attempts at an entry whose shares the next attempt reuses."""

@@ -45,6 +45,9 @@ DATA = "/proc/self/cwd"
 """Location of the jobs' data, which is part of the sample. A job stores this path; it resolves
 through the daemon's working directory, so it is valid wherever the sample is unpacked."""
 
+PAUSED = ("--env", "PAUSES")
+"""Workers do not inherit the variable by which a scenario delays a script."""
+
 RUN_EPOCHS = {"completed": 2, "finished": 4, "running": 20, "queued": 3}
 """The runs of the sample in runs/, in order of submission. Only the first script has ended."""
 
@@ -53,6 +56,8 @@ HAND_OVER_CASES = ("before", "after")
 """The clusters of the sample in hand-over/, named by the time of their power failure."""
 
 HANDED_OVER = "The job continues the training after step"
+WORKER_THREAD = "the script's process"
+"""A daemon logs this in place of the interpreter if the worker is a thread of the script."""
 
 TEXT_EPOCHS = {"finished": 2, "interrupted": 30}
 """The runs of the sample in texts/, in order of submission."""
@@ -434,7 +439,7 @@ def run_scripts(release):
         return sum(text in output.read_text() for output in outputs) == runs
 
     for case, epochs in RUN_EPOCHS.items():
-        process = release.start_script(first, "--together", "train.py", case, epochs)
+        process = release.start_script(first, *PAUSED, "--together", "train.py", case, epochs)
         (ids[case],) = wait_for(new_job)
         if case in {"completed", "finished"}:
             release.wait_for_end(ids[case])
@@ -458,9 +463,12 @@ def run_hand_overs(release):
     pauses = release.sample.parent / "pauses"
     pauses.mkdir()
     (pauses / "slow").touch()
-    (pauses / MEMBERS[0]).touch()  # a hand-over needs the worker on the script's machine
+    holds = pauses / MEMBERS[0], pauses / "process"
+    for hold in holds:  # a hand-over needs the worker on the script's machine
+        hold.touch()
     runs = {"before": interrupt_script(release, "before")}
-    (pauses / MEMBERS[0]).unlink()
+    for hold in holds:
+        hold.unlink()
     runs["after"] = interrupt_script(release, "after")
     (release.sample / "runs.json").write_text(json.dumps(runs, indent=2) + "\n")
     shutil.rmtree(pauses)
@@ -470,7 +478,7 @@ def run_hand_overs(release):
 def interrupt_script(release, case):
     """Interrupt a run on a new cluster, move that to the directory ``case``, and return the run."""
     first, second = release.form_pair()
-    release.start_script(first, "hand_over.py", case, HAND_OVER_EPOCHS)
+    release.start_script(first, *PAUSED, "hand_over.py", case, HAND_OVER_EPOCHS)
 
     def output():
         return "".join(file.read_text() for file in (release.sample / first).glob("runs/*/std*"))
@@ -487,6 +495,10 @@ def interrupt_script(release, case):
     release.cut_power()
     states = [job["state"] for job in status["jobs"]]
     assert states == ([] if case == "before" else ["running"]), status
+    if case == "after":
+        log = (release.sample.parent / f"{first}.log").read_text().splitlines()
+        workers = [line for line in log if "worker started" in line]
+        assert WORKER_THREAD in workers[-1], f"the worker is no thread of the script: {workers}"
     prune(release, (first, second))
     (release.sample / case).mkdir()
     for name in (first, second):
@@ -503,7 +515,8 @@ def run_texts(release):
     first, _ = release.form_pair()
 
     def start(case):
-        return release.start_script(first, "--together", "texts.py", case, TEXT_EPOCHS[case])
+        script = "texts.py", case, TEXT_EPOCHS[case]
+        return release.start_script(first, *PAUSED, "--together", *script)
 
     def regrouped_jobs():
         logs = "".join(log.read_text() for log in release.sample.parent.glob("*.log"))

@@ -2,11 +2,13 @@
 
 Files in the directory ``$PAUSES`` control a run. With ``slow``, all steps are slow, and the
 script's own ones much slower than a member's. A worker's set-up waits while a file has the name of
-its state directory.
+its state directory. With ``process``, the script has a thread of its own, and so gets no worker
+thread, which would need no set-up.
 """
 
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -26,6 +28,10 @@ def loss_fn(model, batch):
     return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
 
 
+if not IS_MEMBER and os.path.exists(f"{PAUSES}/process"):
+    timer = threading.Timer(3600, int)
+    timer.daemon = True
+    timer.start()
 while IS_MEMBER and any(os.path.exists(f"{PAUSES}/{name}") for name in Path.cwd().parts[1:]):
     time.sleep(0.1)
 torch.manual_seed(1)
