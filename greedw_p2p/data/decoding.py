@@ -7,22 +7,11 @@ because all nodes must read the same text.
 
 import io
 import json
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
-from string import ascii_letters
-from typing import IO, Final
+from typing import IO
 
 from greedw_p2p.errors import DataSetError
-
-_IMPLAUSIBLE_ONE_IN: Final = 5
-_ASCII: Final = bytes(range(128))
-_NOT_WINDOWS: Final = re.compile(
-    # After or between lowercase letters, these bytes are letters in DOS, Mac or Eastern European
-    # Windows code pages. In Windows-1252 they would be capitals, opening quotes or symbols.
-    rb"[\x81\x8d\x8f\x90\x9d]|[a-z][\x82\x84\x88\x8a-\x8c\x8e\x9f\xa1\xbf]"
-    rb"|[a-z][\x80\x83\x86\x87\x89\x91\x93-\x95\x98\x99\x9b\xa2-\xa9\xab\xac\xae\xaf][a-z]"
-)
 
 
 def utf8_pieces(
@@ -63,21 +52,22 @@ def decode_lines(piece: bytes, name: str, first_line: int = 1) -> tuple[str, lis
     """Decode whole lines from ``utf8_pieces``, and list the numbers of those in Windows-1252.
 
     Raises:
-        DataSetError: those lines make no sense in Windows-1252.
+        DataSetError: one of those lines has a byte that Windows-1252 does not define.
     """
     with suppress(UnicodeDecodeError):
         return piece.decode(), []
     lines = piece.split(b"\n")
     texts = list(map(decode_line, lines))
     others = [index for index, line in enumerate(lines) if texts[index].encode() != line]
-    if not _are_windows_1252([lines[index] for index in others], piece):
-        raise DataSetError(
-            f"{name}, line {first_line + others[0]:,} is neither UTF-8 nor Windows-1252 text",
-            hint=(
-                "save the file as UTF-8, or convert it from its encoding, for example: iconv -f "
-                "CP1251 -t UTF-8 FILE > NEW_FILE"
-            ),
-        )
+    for index in others:
+        if "\N{REPLACEMENT CHARACTER}" in texts[index]:
+            raise DataSetError(
+                f"{name}, line {first_line + index:,} is neither UTF-8 nor Windows-1252 text",
+                hint=(
+                    "save the file as UTF-8, or convert it from its encoding, for example: iconv "
+                    "-f SHIFT_JIS -t UTF-8 FILE > NEW_FILE"
+                ),
+            )
     return "\n".join(texts), [first_line + index for index in others]
 
 
@@ -85,16 +75,3 @@ def text_in(content: bytes, name: str) -> str:
     """Decode a small file. Raises DataSetError like ``decode_lines``."""
     text, _ = decode_lines(utf8_of(content), name)
     return text
-
-
-def _are_windows_1252(lines: Sequence[bytes], piece: bytes) -> bool:
-    """Return whether under a fifth of the lines are odd, and of the piece's letters not ASCII.
-
-    ``charset_normalizer`` cannot decide this: it prefers Windows-1252 for French that Excel has
-    saved for Mac or DOS, and rates Finnish as less plausible than misread Greek.
-    """
-    odd_lines = sum(_NOT_WINDOWS.search(line) is not None for line in lines)
-    non_ascii = sum(len(line.translate(None, _ASCII)) for line in lines)
-    letters = non_ascii + len(piece) - len(piece.translate(None, ascii_letters.encode()))
-    has_few_odd_lines = _IMPLAUSIBLE_ONE_IN * odd_lines < len(lines)
-    return has_few_odd_lines and _IMPLAUSIBLE_ONE_IN * non_ascii < letters

@@ -68,9 +68,10 @@ def test_windows_1252_is_read_with_a_note_even_if_mixed_with_utf8(file: Path) ->
     assert notes == ["2 lines are not UTF-8 and were read as Windows-1252; the first is line 3"]
 
 
-def test_a_few_undecodable_lines_among_many_are_tolerated(file: Path) -> None:
-    file.write_bytes(TEXT.encode("cp1252") * 6 + b"bad\ta \x81 strange one\n")
-    assert lines(file)[:2] == LINES
+@pytest.mark.parametrize("text", ["the iPhone™s case", "said“no”to it", "£5, ¿qué?", "Öl"])
+def test_any_windows_1252_text_is_read(file: Path, text: str) -> None:
+    file.write_bytes(text.encode("cp1252"))
+    assert lines(file) == [text]
 
 
 def test_name_of_a_file_does_not_select_a_decompressor(tmp_path: Path) -> None:
@@ -87,16 +88,12 @@ def test_truncated_utf16_is_refused(file: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "encoding"),
     [
-        ("люди\tжили", "cp1251"),
-        ("good\tle café était fermé", "mac-roman"),
-        ("good\tle café était fermé", "cp850"),
-        ("dobry\tmoże tak być", "cp1250"),
-        ("καλή\tη σούπα ήταν ζεστή", "cp1253"),
-        ("好\t温暖的汤很好喝", "gbk"),
+        ("good\tla crème était tiède", "mac-roman"),
+        ("gut\tdie Küche", "cp850"),
         ("good\t温かいスープ", "shift-jis"),
     ],
 )
-def test_other_encodings_are_refused_with_the_line_and_not_guessed(
+def test_line_with_a_byte_that_windows_1252_lacks_is_refused(
     file: Path, text: str, encoding: str
 ) -> None:
     file.write_bytes(f"good\tplain\n{text}\n".encode(encoding))
