@@ -124,6 +124,22 @@ def test_quotes_that_belong_to_a_text_are_kept(file: Path) -> None:
     assert '"' not in texts.vocabulary
 
 
+def test_stray_quotes_do_not_join_the_rows_between_them(file: Path) -> None:
+    rows = "good\twarm soup\nbad\tcold soup\n"
+    with pytest.raises(DataSetError, match="line 3: its quote is closed only in a later row"):
+        read(file, f'{rows}good\t"so warm\n{rows}bad\tonly 5"\n{rows}')
+    texts = read(file, f'{rows}good\t"so warm\nprice\tlow"\n{rows}')
+    assert texts.texts_by_class() == {"bad": 2, "good": 3}
+
+
+@pytest.mark.parametrize("mark", ["#", "# ", "%", "//", "```"])
+def test_row_that_starts_like_a_comment_is_a_text(file: Path, mark: str) -> None:
+    texts = read(file, f"{mark}good\t{mark}warm soup\nbad\tcold soup\n" * 5)
+    assert texts.texts_by_class() == {f"{mark}good": 5, "bad": 5}
+    file.write_text(f"text\tsource\n{mark}warm\tweb\ncold\tweb\n")
+    assert len(read_new_texts(file, texts)[0]) == 2
+
+
 def test_labels_may_start_like_other_formats(file: Path) -> None:
     texts = read(file, "[good]\twarm soup\n__label__bad\tcold soup\n{odd}\tsoup\n" * 5)
     assert texts.classes == ("[good]", "__label__bad", "{odd}")

@@ -11,7 +11,8 @@ from greedw_daemon.configuration.settings import all_settings
 from greedw_p2p.cluster.invitation import extract_token
 from greedw_p2p.compute.notebook_cells import NOTEBOOK_SUFFIX
 from greedw_p2p.compute.shipping.bundle import collect
-from greedw_p2p.data.graphs.edge_columns import has_edge_header
+from greedw_p2p.data.graphs.edge_columns import detect_columns, has_edge_header
+from greedw_p2p.data.graphs.edge_rows import COMMENT, COMMENT_MARK, SAMPLE_ROWS
 from greedw_p2p.data.graphs.unsupported_formats import is_unsupported_graph
 from greedw_p2p.data.language.columns import (
     HEADER_SEARCH_ROWS,
@@ -49,11 +50,9 @@ _TOKEN: Final = re.compile(r"gw\d(?:(?:-[a-z0-9]{4}){2}|(?:[\s>-]*[a-z0-9]){40})
 part of the token would be printed."""
 
 _GRAPH_HEAD: Final = re.compile(
-    r"^(?:%%MatrixMarket|% *(?:a?sym|bip)\b|# *GMT |#.*(?:\bNodes: *\d|FromNodeId|directed)"
-    r"|p (?:sp|edge|col|max) )",
-    re.MULTILINE | re.IGNORECASE,
+    r"(?:%%MatrixMarket|% *(?:a?sym|bip)\b|# *GMT |#.*(?:\bNodes: *\d|FromNodeId)|# .*directed)",
+    re.IGNORECASE,
 )
-_COMMENT: Final = re.compile(r"\s*(?:[#%]|//)")
 _ARROW: Final = re.compile(r"(?:(?<!\s)\s++)?(?:<?(?<![-=])[-=]++>|--|[→↔])\s*")
 _ATTRIBUTES: Final = re.compile(r"(?>.*?\S\s++\S)(?>.*?\s\{).*\}")
 """The attribute dictionary that networkx writes after an edge's two nodes."""
@@ -98,7 +97,7 @@ def kind_of(file: Path) -> FileKind:
     text = head.decode(errors="replace").replace("\r\n", "\n")
     if file.suffix.lower() == ".toml":
         return _kind_of_options(text)
-    return FileKind.TOKEN if _TOKEN.search(extract_token(text)) else _kind_of_lines(text)
+    return FileKind.TOKEN if _TOKEN.search(extract_token(text)) else _kind_of_lines(file, text)
 
 
 def names_script(file: Path) -> bool:
@@ -130,10 +129,12 @@ def _kind_of_options(text: str) -> FileKind:
     return FileKind.SETTINGS if are_settings else FileKind.JOB
 
 
-def _kind_of_lines(text: str) -> FileKind:
+def _kind_of_lines(file: Path, text: str) -> FileKind:
     """Distinguish edge lists, word vectors, graph node names and texts."""
-    lines = [line for line in text.split("\n") if line.strip() and not _COMMENT.match(line)]
-    is_graph = _GRAPH_HEAD.search(text) or is_unsupported_graph("\n".join(lines))
+    filled = [line for line in text.split("\n") if line.strip()]
+    top = list(takewhile(COMMENT_MARK.match, filled))
+    lines = [line for line in filled[len(top) :] or filled if not COMMENT.match(line)]
+    is_graph = any(map(_GRAPH_HEAD.match, top)) or is_unsupported_graph("\n".join(lines))
     if is_graph or _are_mostly_true([bool(_ATTRIBUTES.match(line)) for line in lines]):
         return FileKind.GRAPH
     if (
@@ -145,9 +146,16 @@ def _kind_of_lines(text: str) -> FileKind:
     rows = [_SEPARATOR.split(_ARROW.sub(" ", line).strip("\"' \t,;|")) for line in lines]
     body = rows[1:] or rows
     starts = [line[:KIB] for line in lines[:_HEADER_ROWS]]
-    if has_edge_header(starts) or 2 * sum(map(_is_edge, body)) > len(body):
+    are_pairs = _are_mostly_true([len(row) == 2 for row in body])
+    if has_edge_header(starts) or (are_pairs and all(map(_ARROW.search, lines))):
         return FileKind.GRAPH
-    if all(map(_ARROW.search, lines)) and _are_mostly_true([len(row) == 2 for row in body]):
+    if 2 * sum(map(_is_edge, body)) > len(body):
+        if detect_columns(path_text(file), lines[:SAMPLE_ROWS], top).is_doubtful:
+            raise DataSetError(
+                f"{path_text(file)} is a table of numbers, and its header names no source and "
+                "target column",
+                hint="to read its first two columns as edges, add --kind graph",
+            )
         return FileKind.GRAPH
     is_header = len(rows[0]) == 2 and all(map(_is_number, rows[0]))
     if is_header or _are_mostly_true(list(map(_is_vector, body))) or _end_in_vectors(lines):

@@ -1,11 +1,11 @@
 """Detect the source, target and weight columns of an edge list from a sample of rows."""
 
 import re
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
+from statistics import mode
 from typing import Final
 
 from greedw_p2p.data.graphs.edge_rows import (
@@ -70,8 +70,17 @@ _WEIGHT_ENTRY: Final = re.compile(r"""(['"]weight['"]\s*:)\s*[0-9]""")
 _TRAILING_COMMENT: Final = re.compile(r"(?<!\s)\s++(?:#|//).*$")
 _SPACED_NUMBER: Final = re.compile(r"\d{1,3}(?: \d{3})+(?:[.,]\d+)?")
 
-_OTHER_SEPARATOR: Final = re.compile(r"[|→↔]|--|[-=]>|\s:\s")
-"""Rows with these separators would be split at the wrong places, so they are no edges."""
+_OTHER_SEPARATOR: Final = re.compile(r"[|→↔]|--|[-=]>|:\s|\s[-\u2013\u2014]\s++[^\W\d]")
+"""Spaces would split rows with these separators at the wrong places, so they are no edges."""
+
+_STRAY_PUNCTUATION: Final = re.compile(
+    r"^[!-/:-@\[-`{-~\u2010-\u2027\u2190-\u21ff\u27f0-\u27ff]++$|[:;,=]$|^[(\[{<][^)\]}>]*+$"
+)
+"""A field of punctuation, or with a separator at its end or an open bracket at its start. If most
+rows have such a node, they are in another notation: ``Ann > Bob``, ``a b;`` or ``(4, 3)``."""
+
+_COLUMNS_MAX: Final = 4
+"""A source, a target, a weight and a time. A wider table needs a header that names its nodes."""
 
 _SHOWN_CHARS: Final = 40
 _HEADER_CHARS: Final = 64
@@ -86,9 +95,14 @@ _TIMESTAMP_MIN: Final = 10**8
 
 @dataclass(frozen=True, slots=True)
 class EdgeColumns:
-    """The detected columns of an edge list, and other properties inferred from its rows."""
+    """The detected columns of an edge list, and other properties inferred from its rows.
+
+    ``is_doubtful`` marks what may be a table of other data: its header names no source and target,
+    and it has unused columns, a column of row ids, or no node that is both a source and a target.
+    """
 
     table: EdgeTable
+    names: Sequence[str] = ()
     source: int = 0
     target: int = 1
     weight: int = 2
@@ -98,6 +112,7 @@ class EdgeColumns:
     has_weights: bool = False
     weight_key: bytes = b""
     is_undirected: bool = False
+    is_doubtful: bool = False
     declared_edges: int = 0
     notes: tuple[str, ...] = ()
 
@@ -142,7 +157,8 @@ def detect_columns(name: str, rows: Sequence[str], comments: Sequence[str]) -> E
     keys = {entry[1] if (entry := _WEIGHT_ENTRY.search(one)) else "" for one in entries}
     key = keys.pop().encode() if len(keys) == 1 else b""
     rows = [row for row, _ in parts]
-    uncommented_rows = [_TRAILING_COMMENT.sub("", row) for row in rows]
+    # Disabled edges such as "#1 2" must not turn numeric ids into names.
+    uncommented_rows = [_TRAILING_COMMENT.sub("", row).lstrip("#%/") or row for row in rows]
     short_sample = rows if len(rows) <= _HEADER_SEARCH_ROWS else ()
     if short_sample and any(
         _find_header(split_table(short_sample, one).rows)[0] == len(short_sample)
@@ -156,7 +172,7 @@ def detect_columns(name: str, rows: Sequence[str], comments: Sequence[str]) -> E
         if is_adjacency_list(uncommented_rows):
             raise adjacency_list_error(name)
         return EdgeColumns(split_table(rows, WHITESPACE))  # the parser reports the invalid line
-    columns = _with_direction(name, detected)
+    columns = _with_unused_columns(name, _with_direction(name, detected), uncommented_rows)
     return replace(columns, weight_key=key, has_weights=True) if key else columns
 
 
@@ -206,6 +222,7 @@ def _detect_numeric_ids(
         notes += (f"{thousands[0]} is read as {thousands[0][:-4]}",)
     return EdgeColumns(
         body.table,
+        body.names,
         body.source,
         body.target,
         weight,
@@ -226,7 +243,7 @@ def _detect_named_nodes(
         if separator == WHITESPACE and all(map(_OTHER_SEPARATOR.search, rows[body.header_rows :])):
             return None
         table = body.table
-        width, _ = Counter(map(len, table.rows)).most_common(1)[0]
+        width = table.usual_width
         endpoints = [table.column(body.source), table.column(body.target)]
         pairs = zip(table.rows, *endpoints, strict=True)
         valid = [len(row) == width and bool(one and other) for row, one, other in pairs]
@@ -240,6 +257,8 @@ def _detect_named_nodes(
             or invalid_rows > (0 if separator == WHITESPACE else 2)
         ):
             continue
+        if _is_other_notation(body):
+            return None
         if max(table.widths) > width and is_adjacency_list(rows[body.header_rows :]):
             raise adjacency_list_error(name)
         numeric_fractions = [true_fraction(map(is_numeric, column)) for column in endpoints]
@@ -263,6 +282,7 @@ def _detect_named_nodes(
             notes += _number_note(body, weight, number_format, ",")
         return EdgeColumns(
             table,
+            body.names,
             body.source,
             body.target,
             weight,
@@ -273,6 +293,17 @@ def _detect_named_nodes(
             notes=notes,
         )
     return None
+
+
+def _is_other_notation(body: _TableBody) -> bool:
+    """Return whether most nodes have stray punctuation, or a relation stands between the nodes."""
+    sources, targets = body.table.column(body.source), body.table.column(body.target)
+    nodes = set(sources) - {""}
+    later = (one for one in body.table.column(body.target + 1) if not is_numeric(one))
+    if not body.names and nodes.isdisjoint(targets) and not nodes.isdisjoint(later):
+        return True
+    pairs = zip(sources, targets, strict=True)
+    return true_fraction(any(map(_STRAY_PUNCTUATION.search, pair)) for pair in pairs) > 0.5
 
 
 def _separators(rows: Sequence[str]) -> Sequence[str]:
@@ -333,9 +364,7 @@ def _find_header(rows: Sequence[Row]) -> tuple[int, Row]:
     """Return the number of rows before the first edge, and the column names, if any."""
     for index, row in enumerate(rows[:_HEADER_SEARCH_ROWS]):
         if (endpoints := _endpoint_columns(row)) is not None:
-            # A name that recurs in later rows is a node, not a column: node1 node2, node2 node3.
-            later = {field for other in rows[index + 1 :] for field in other}
-            return (0, []) if later & {row[end] for end in endpoints} else (index + 1, row)
+            return (0, []) if _has_edges(rows, index, endpoints) else (index + 1, row)
     first, others = rows[0], rows[1:]
     if first == ["", *map(str, range(len(first) - 1))]:
         return 1, first  # pandas' header for unnamed columns
@@ -343,7 +372,15 @@ def _find_header(rows: Sequence[Row]) -> tuple[int, Row]:
         return 0, []
     columns = zip(*(row[: len(first)] for row in others if len(row) >= len(first)), strict=False)
     has_numbers = any(true_fraction(map(is_numeric, column)) > 0.5 for column in columns)
-    return (1, first) if has_numbers else (0, [])
+    return (1, first) if has_numbers and not _has_edges(rows, 0, (0, 1)) else (0, [])
+
+
+def _has_edges(rows: Sequence[Row], header: int, endpoints: tuple[int, int]) -> bool:
+    """Return whether a possible header, or a row above it, has two ids or a node of a later row."""
+    later = {field for row in rows[header + 1 :] for field in row if field}
+    alike = (row for row in rows[: header + 1] if len(row) == len(rows[header]) > max(endpoints))
+    pairs = ([row[end] for end in endpoints] for row in alike)
+    return any(all(map(is_id, pair)) or not later.isdisjoint(pair) for pair in pairs)
 
 
 def _header_from_comments(comments: Sequence[str], width: int, table: EdgeTable) -> Row:
@@ -373,6 +410,37 @@ def _endpoint_columns(names: Sequence[str]) -> tuple[int, int] | None:
             first, second = sorted((known.index("head"), known.index("tail")))
             return first, second
     return None
+
+
+def _with_unused_columns(name: str, columns: EdgeColumns, rows: Sequence[str]) -> EdgeColumns:
+    """Refuse a wide table of other data, and report the nodes' columns if there is any doubt."""
+    table = columns.table
+    cells = split_table(rows, "\t") if not table.separator and has_tab_cells(rows) else table
+    width = mode(sum(map(bool, row)) for row in cells.rows)
+    names, source, target = columns.names, columns.source, columns.target
+    is_named = _endpoint_columns(names) is not None
+    if not is_named and width > source + _COLUMNS_MAX:
+        raise DataSetError(
+            f"{name} is a table of {width:,} columns, not a list of edges: no header names a "
+            "source and a target",
+            hint="if it holds edges, name two of its columns source and target in the first line",
+        )
+    has_unknown_header = bool(names) and not is_named
+    unused = width - 2 - columns.has_weights - (0 if is_named else source)
+    if unused <= 0 and not has_unknown_header:
+        return columns
+    first, second = (
+        repr(names[end][:_SHOWN_CHARS]) if end < len(names) else end + 1 for end in (source, target)
+    )
+    note = f"edges lead from column {first} to column {second}"
+    if unused > 0:
+        note += f"; {unused:,} other {'column is' if unused == 1 else 'columns are'} ignored"
+    is_doubtful = has_unknown_header and (
+        unused > 0
+        or _normalized(names[0]) == "id"
+        or set(table.column(source)).isdisjoint(table.column(target))
+    )
+    return replace(columns, is_doubtful=is_doubtful, notes=(*columns.notes, note))
 
 
 def _is_size_line(rows: Sequence[Row]) -> bool:

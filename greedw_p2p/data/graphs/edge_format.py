@@ -3,19 +3,31 @@
 Public data sets, spreadsheets and libraries all use different conventions, and some content is
 easily misread as edges: a matrix size line, row numbers, or ``1,000``. Detection decisions are
 reported to the user as notes. ``edge_lines.py`` then parses the whole file in the detected format.
+
+Lines at the top that start with a mark such as ``#`` are comments, unless the file has named nodes
+and no header. The edges then begin at the first such line that has an edge's form, and whose mark
+is part of a word.
 """
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from importlib.resources.abc import Traversable
+from itertools import islice, takewhile
 from typing import Final
 
 from greedw_p2p.data.decoding import decode_line
 from greedw_p2p.data.graphs import edge_columns, unsupported_formats
 from greedw_p2p.data.graphs.edge_columns import EdgeColumns
-from greedw_p2p.data.graphs.edge_lines import LineLayout
-from greedw_p2p.data.graphs.edge_rows import has_tab_cells, is_count, true_fraction
+from greedw_p2p.data.graphs.edge_lines import EdgeParser, LineLayout
+from greedw_p2p.data.graphs.edge_rows import (
+    COMMENT,
+    COMMENT_MARK,
+    SAMPLE_ROWS,
+    has_tab_cells,
+    is_count,
+    true_fraction,
+)
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import pieces_of
 from greedw_p2p.errors import DataSetError
@@ -24,9 +36,6 @@ from greedw_p2p.limits import EDGE_LINE_BYTES_MAX, KIB
 HEAD_BYTES: Final = 64 * KIB
 """Number of leading bytes used to detect the format."""
 
-SAMPLE_ROWS: Final = 1000
-
-_COMMENT: Final = re.compile(r"\s*(?:[#%]|//)")
 _EDGE_COUNT_COMMENT: Final = re.compile(r"^\s*#.*\bEdges:\s*(\d{1,18})\b", re.MULTILINE)
 _DIRECTION: Final = re.compile(r"\b(un|non-?|not\s+)?directed\b", re.IGNORECASE)
 _BIPARTITE: Final = re.compile(r"^\s*[#%/]+\s*bipartite\b", re.IGNORECASE | re.MULTILINE)
@@ -69,6 +78,12 @@ class EdgeFormat:
     replacements: tuple[tuple[bytes, bytes], ...] = ()
     notes: tuple[str, ...] = ()
 
+    def prepare(self, text: bytes) -> bytes:
+        """Apply the ``replacements``."""
+        for old, new in self.replacements:
+            text = text.replace(old, new)
+        return text
+
 
 def detect_file_format(file: Traversable) -> EdgeFormat:
     """Detect a file's format, reading only the start of the file.
@@ -93,10 +108,33 @@ def detect_format(name: str, text: bytes) -> EdgeFormat:
     """
     if len(text) > HEAD_BYTES:
         text = text[: max(text.rfind(b"\n", 0, HEAD_BYTES), text.find(b"\n"))]
-    head = _FileHead([decode_line(line) for line in text.split(b"\n")])
+    lines = [decode_line(line) for line in text.split(b"\n")]
+    top = list(takewhile(lambda line: COMMENT_MARK.match(line) or _is_empty(line), lines))
+    head = _FileHead(lines, len(top))
+    found = _format_of(name, head)
+    if head.rows and (not found.has_names or found.first_line > head.start):
+        return found
+    parser = EdgeParser(found.layout, has_names=True, weighted=False)
+    for index, line in enumerate(top):
+        if _is_row(line) and (not head.rows or parser.is_edge(found.prepare(line.encode()))):
+            return _format_of(name, _FileHead(lines, index))
+    return found
+
+
+def _is_empty(line: str) -> bool:
+    return not line.strip(" \t\r,;|\"'")
+
+
+def _is_row(line: str) -> bool:
+    return not (_is_empty(line) or COMMENT.match(line))
+
+
+def _format_of(name: str, head: "_FileHead") -> EdgeFormat:
     comments = "\n".join(head.comments)
     declared_edges = _EDGE_COUNT_COMMENT.search(comments)
-    edge_format = EdgeFormat(declared_edges=int(declared_edges[1]) if declared_edges else 0)
+    edge_format = EdgeFormat(
+        first_line=head.start, declared_edges=int(declared_edges[1]) if declared_edges else 0
+    )
     if matrix := _MATRIX.match(comments.lstrip()):
         return _matrix_market_format(
             name, edge_format, head, [word.lower() for word in matrix.groups()]
@@ -112,26 +150,15 @@ def detect_format(name: str, text: bytes) -> EdgeFormat:
     return _with_columns(edge_format, columns, head, weights=weights)
 
 
-@dataclass(slots=True)
 class _FileHead:
-    """The first lines of a file, split into leading comments and data rows."""
+    """The first lines of a file: the comments before the index ``start``, and then the rows."""
 
-    lines: Sequence[str]
-    comments: list[str] = field(default_factory=list[str])
-    rows: list[str] = field(default_factory=list[str])
-    line_indices: list[int] = field(default_factory=list[int])
-    """The index in ``lines`` of each row."""
-
-    def __post_init__(self) -> None:
-        for index, line in enumerate(self.lines):
-            if len(self.rows) == SAMPLE_ROWS:
-                break
-            if _COMMENT.match(line):
-                if not self.rows:
-                    self.comments.append(line)
-            elif line.strip(" \t\r,;|\"'"):
-                self.rows.append(line.rstrip("\r"))
-                self.line_indices.append(index)
+    def __init__(self, lines: Sequence[str], start: int) -> None:
+        self.start: Final = start
+        self.comments: Final = [line for line in lines[:start] if not _is_empty(line)]
+        indices = (index for index in range(start, len(lines)) if _is_row(lines[index]))
+        self.line_indices: Final = list(islice(indices, SAMPLE_ROWS))
+        self.rows: Final = [lines[index].rstrip("\r") for index in self.line_indices]
 
 
 def _with_declared_direction(
@@ -217,17 +244,24 @@ def _with_columns(
         number_format.thousands_separator,
         has_tab_cells=has_tab_cells(head.rows),
         ends_with_weight=true_fraction(len(row) == columns.weight + 1 for row in table.rows) > 0.5,
+        width=table.usual_width if columns.has_names and not table.separator else 0,
     )
+    first_line, notes = head.start, columns.notes
+    if columns.header_rows:
+        first_line = head.line_indices[columns.header_rows - 1] + 1
+        may_skip_edges = columns.header_rows > 1
+    else:
+        may_skip_edges = any(columns.has_names or _is_row(line) for line in head.comments)
+    if may_skip_edges:
+        notes += (f"the edges start at line {first_line + 1:,}; the lines above it are skipped",)
     return replace(
         edge_format,
         layout=layout,
-        first_line=[*head.line_indices, len(head.lines)][columns.header_rows]
-        if columns.header_rows
-        else 0,
+        first_line=first_line,
         has_names=columns.has_names,
         weight_key=columns.weight_key,
         has_weights=columns.has_weights and weights is not False,
         is_undirected=edge_format.is_undirected or columns.is_undirected,
         declared_edges=edge_format.declared_edges or columns.declared_edges,
-        notes=columns.notes,
+        notes=notes,
     )

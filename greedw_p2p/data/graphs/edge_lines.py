@@ -1,21 +1,22 @@
 """Parse the lines of an edge list in a known layout, with one regular expression per layout.
 
-Blank lines, lines without any content in their fields, and lines that begin with ``#``, ``%`` or
-``//`` are skipped. Extra columns are ignored. A number must fill its cell, so ``1 200`` and
-``3 kg`` are never read as their first part.
+Lines without any content in their fields are skipped. A mark such as ``#`` starts a comment only if
+a blank follows, because it may also start a name. A comment that could be an edge is an error.
+Extra columns are ignored. A number must fill its cell, so ``1 200`` and ``3 kg`` are never read as
+their first part.
 """
 
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count, takewhile
+from itertools import count, filterfalse, takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
-from greedw_p2p.data.graphs.edge_rows import ID_MAX
+from greedw_p2p.data.graphs.edge_rows import COMMENT, ID_MAX
 from greedw_p2p.limits import KIB, MIB
 
 BATCH_BYTES: Final = 128 * KIB
@@ -43,7 +44,8 @@ class LineLayout(NamedTuple):
 
     Without a ``separator``, any run of spaces and tabs separates fields. ``quote`` may enclose a
     field, and is escaped by doubling. ``has_tab_cells`` marks a file without a ``separator`` whose
-    cells usually end at tabs, and ``ends_with_weight`` one that usually has no later column.
+    cells usually end at tabs, and ``ends_with_weight`` one that usually has no later column. If
+    ``width`` is not 0, a further column is an error, because it may be the rest of a name.
     """
 
     source: int = 0
@@ -55,6 +57,7 @@ class LineLayout(NamedTuple):
     thousands_separator: str = ""
     has_tab_cells: bool = False
     ends_with_weight: bool = False
+    width: int = 0
 
     @property
     def cell_separator(self) -> str:
@@ -79,6 +82,7 @@ class EdgeParser:
 
     Attributes:
         names: the number of each node name that has occurred, in order of these numbers.
+        comments: the number of skipped comments, of which ``first_comment`` is the first.
     """
 
     def __init__(
@@ -93,12 +97,14 @@ class EdgeParser:
             weight_key: the text before the weight if each line has a dictionary, as ``'weight':``.
         """
         self.names: Final = defaultdict[bytes, int](count().__next__)
+        self.comments, self.first_comment = 0, b""
         self._layout, self._has_names, self._weighted = layout, has_names, weighted
         self._weight_layout = _DICTIONARY_LAYOUT if weight_key else layout
         edge = _edge_pattern(layout, weight_key, has_names=has_names, weighted=weighted)
         empty = rf"[{_field_ends(layout)}]*+(?![^\n])"
-        line = rf"{_blanks(layout)}(?:[#%]|//|{edge}|{empty}|(?P<invalid>.)).*+\n?"
+        line = rf"{_blanks(layout)}(?:(?!{COMMENT.pattern}){edge}|{empty}|(?P<other>.+)).*+\n?"
         self._pattern = re.compile(line.encode("latin-1"))
+        self._comment = re.compile(f"(?!{edge}){COMMENT.pattern}".encode("latin-1"))
 
     def parse(self, text: bytes) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
         """Return the endpoints, of shape (n, 2), and the weights, which are empty if not read.
@@ -120,6 +126,11 @@ class EdgeParser:
             start, lines = stop, lines + text.count(b"\n", start, stop)
         return np.concatenate(endpoints), np.concatenate(weights)
 
+    def is_edge(self, line: bytes) -> bool:
+        """Return whether a line has the form of an edge."""
+        found = self._pattern.match(line)
+        return found is not None and bool(found["source"])
+
     def _convert(
         self, rows: Sequence[tuple[bytes, ...]], first_line: int
     ) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
@@ -138,10 +149,15 @@ class EdgeParser:
         if self._weighted:
             weights = _weights(list(map(group["weight"], edges)), self._weight_layout)
             is_invalid |= weights <= 0
-        if is_invalid.any() or any(map(group["invalid"], rows)):
-            is_invalid_row = np.array([bool(group["invalid"](row)) for row in rows])
+        others = list(filter(None, map(group["other"], rows)))
+        invalid = set(filterfalse(self._comment.match, others))
+        if invalid or is_invalid.any():
+            is_invalid_row = np.array([group["other"](row) in invalid for row in rows])
             is_invalid_row[[bool(group["source"](row)) for row in rows]] = is_invalid
             raise InvalidLineError(first_line + int(is_invalid_row.argmax()))
+        if others:
+            self.comments += len(others)
+            self.first_comment = self.first_comment or others[0]
         return endpoints, weights
 
 
@@ -168,7 +184,10 @@ def _edge_pattern(layout: LineLayout, weight_key: bytes, *, has_names: bool, wei
         gap += f"(?>{re.escape(layout.separator)}{gap}|)"
     if layout.quote:
         ignored = f"(?>{layout.quote}{_quoted_text(layout)}{layout.quote}?|{ignored})"
-    edge = gap.join(fields.get(column, ignored) for column in range(max(fields) + 1)) + suffix
+    if layout.width:
+        suffix = rf"(?={gap}(?![^\n{{])){suffix}"
+    columns = range(max(max(fields) + 1, layout.width))
+    edge = gap.join(fields.get(column, ignored) for column in columns) + suffix
     if separator := re.escape(layout.cell_separator):
         return rf"(?>(?=[^\n{separator}]*+{separator})(?P<has_cells>)|){edge}"
     return edge

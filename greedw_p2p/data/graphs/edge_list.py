@@ -5,6 +5,7 @@ from the first lines (``edge_format.py``). If the header declares the edge count
 Matrix Market files, truncation is detected.
 """
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from importlib.resources.abc import Traversable
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 from greedw_p2p.data.decoding import decode_line
 from greedw_p2p.data.graphs.edge_format import HEAD_BYTES, EdgeFormat, detect_format
 from greedw_p2p.data.graphs.edge_lines import EdgeParser, InvalidLineError
+from greedw_p2p.data.graphs.edge_rows import COMMENT_MARK
 from greedw_p2p.data.input_files import memory_limit, stored_size
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes, count_lines, pieces_of
@@ -30,12 +32,14 @@ _EDGES_PER_STORED_BYTE: Final = 4
 """Real compressed files stay below this, so a smaller file is not worth counting in advance."""
 
 _SHOWN_CHARS: Final = 60
+_LONE_RETURN: Final = re.compile(rb"\r(?![\r\n])")
+"""A line end among those of another system. The edge after it would pass for extra columns."""
 
 _DEFAULT_FORMAT: Final = EdgeFormat()
 
 _EDGE_HINT: Final = (
-    "each line must hold one edge, FromNodeId and ToNodeId, in the same format; comments begin "
-    "with #"
+    "each line must hold one edge, FromNodeId and ToNodeId, separated by a tab, a comma or "
+    "spaces, in the same format; comments belong at the top, and begin with # and a space"
 )
 _WEIGHT_HINT: Final = (
     "each line must have a weight above 0 in the same column; without --weighted, weights are "
@@ -81,7 +85,12 @@ def read_edge_list(file: Traversable, *, weighted: bool | None) -> EdgeList:
 
 
 def _pieces(file: Traversable) -> Iterator[bytes]:
-    return pieces_of(file, piece_bytes=PIECE_BYTES, line_bytes_max=EDGE_LINE_BYTES_MAX)
+    pieces = pieces_of(file, piece_bytes=PIECE_BYTES, line_bytes_max=EDGE_LINE_BYTES_MAX)
+    return (_LONE_RETURN.sub(b"\n", piece) for piece in pieces)
+
+
+def _shown(line: bytes) -> str:
+    return repr(decode_line(line).strip()[:_SHOWN_CHARS])
 
 
 def _check_count(file: Traversable, edges: int, edges_max: int) -> None:
@@ -141,6 +150,11 @@ class _EdgeListReader:
             notes.append(
                 "the first line is read as an edge; if it holds the node and edge counts, remove it"
             )
+        if comments := self.parser.comments:
+            notes.append(
+                f"skipped {comments:,} comment{'s' * (comments > 1)} among the edges; the first is "
+                f"{_shown(self.parser.first_comment)}"
+            )
         names: tuple[str, ...] = ()
         if self.edge_format.has_names:
             names, indices = self._sorted_names(notes)
@@ -169,8 +183,7 @@ class _EdgeListReader:
     def _parse(self, text: bytes) -> None:
         if not text:
             return
-        for old, new in self.edge_format.replacements:
-            text = text.replace(old, new)
+        text = self.edge_format.prepare(text)
         try:
             endpoints, weights = self.parser.parse(text)
         except InvalidLineError as error:
@@ -194,9 +207,8 @@ class _EdgeListReader:
             self._new_parser(weighted=False).parse(line)
         except InvalidLineError:
             expected, hint = "edge", _EDGE_HINT
-        shown = line.decode(errors="replace").strip()[:_SHOWN_CHARS]
         location = f"{path_text(self.file)}, line {number:,}"
-        return DataSetError(f"{location} is not a valid {expected}: {shown!r}", hint=hint)
+        return DataSetError(f"{location} is not a valid {expected}: {_shown(line)}", hint=hint)
 
     def _sorted_names(self, notes: Notes) -> tuple[tuple[str, ...], NDArray[np.int64]]:
         """Return the sorted names, and an array that maps the parser's numbers to their indices."""
@@ -211,5 +223,7 @@ class _EdgeListReader:
         # Merge the decomposed accents that macOS writes with their precomposed equivalents.
         decoded_names = [normalize("NFC", name) for name in decoded_names]
         ordered = sorted(set(decoded_names))
+        if marked := next(filter(COMMENT_MARK.match, ordered), None):
+            notes.append(f"names such as {marked[:_SHOWN_CHARS]!r} are nodes, not comments")
         indices = {name: index for index, name in enumerate(ordered)}
         return tuple(ordered), np.array([indices[name] for name in decoded_names], np.int64)

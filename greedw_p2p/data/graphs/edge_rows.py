@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import cache
+from statistics import mode
 from typing import Final, NamedTuple
 
 from greedw_p2p.limits import NUMBER_DIGITS_MAX
@@ -17,10 +18,18 @@ from greedw_p2p.limits import NUMBER_DIGITS_MAX
 ID_MAX: Final = 2**63 - 1
 """The largest valid node id."""
 
+SAMPLE_ROWS: Final = 1000
+
 WHITESPACE: Final = ""
 """The separator value that means any run of spaces and tabs."""
 
 SEPARATORS: Final = (WHITESPACE, "\t", ";", ",")
+
+COMMENT_MARK: Final = re.compile(r"\s*(?:[#%]|//)")
+"""The start of a comment, but also of a name such as a hashtag or a percent-encoded title."""
+
+COMMENT: Final = re.compile(r"[ \t]*(?:[#%]|//)[-#%/=*]*+(?![^ \t\r\n])")
+"""The start of a line whose mark is not part of a word."""
 
 Row = list[str]
 
@@ -59,6 +68,11 @@ class EdgeTable:
     def widths(self) -> set[int]:
         """The distinct field counts of the rows."""
         return {len(row) for row in self.rows}
+
+    @property
+    def usual_width(self) -> int:
+        """The most common field count."""
+        return mode(map(len, self.rows))
 
 
 def split_table(lines: Sequence[str], separator: str) -> EdgeTable:

@@ -95,6 +95,8 @@ def _detect_columns(table: Table, notes: Notes) -> tuple[int, int, int] | None:
         ids = next((header.index(name) for name in _ID_HEADERS if name in header), None)
         names = next((header.index(name) for name in _NAME_HEADERS if name in header), None)
         if ids is not None and names is not None:
+            if number > next(table.rows())[0]:
+                notes.append(f"line {number:,} is the header; the lines above it are ignored")
             return ids, names, number
     for column in (0, 1):
         parsed_ids = [_parse_id(row[column]) if len(row) > 1 else -1 for _, row in table.rows()]

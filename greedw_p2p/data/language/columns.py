@@ -216,6 +216,7 @@ def labelled_rows(
     labels = Counter[str]()
     spilled: list[Row] = []
     ignored_lines: list[int] = []
+    inner_labels: dict[str, int] = {}
     for number, row in table.rows():
         if number <= columns.header_line or row == names:  # concatenated tables repeat the header
             continue
@@ -229,9 +230,17 @@ def labelled_rows(
         label = "" if label_at is None else fields[label_at].strip()
         if label or (label_at is None and not is_blank(row)):
             labels[label] += 1
+            if label_at is not None and table.separator == TAB and "\n" in fields[text_at]:
+                for inner in (line.split(TAB) for line in TAB.join(row).split("\n")[1:]):
+                    if len(inner) == width:
+                        inner_labels.setdefault(inner[label_at].strip(), number)
             yield number, label, fields[text_at]
         elif label_at is not None and any(map(str.strip, fields)):
             raise malformed(table.file, number, "its label is empty", HINT)
+    # Two stray quotes in a file without quoting would join all rows between them.
+    if joined := [number for label, number in inner_labels.items() if label in labels]:
+        reason = "its quote is closed only in a later row"
+        raise malformed(table.file, joined[0], reason, "remove the quote, or quote the whole text")
     are_rare = len(spilled) <= _SPILLED_FRACTION_MAX * (labels.total() + len(spilled))
     for number, row in spilled:
         if not are_rare or row[text_at - 1].strip() not in labels:
@@ -373,7 +382,7 @@ def _width_of(rows: list[Row]) -> int:
 
 def is_blank(row: list[str]) -> bool:
     """Return whether a row is blank or a code fence."""
-    return _FENCE.fullmatch(row[0]) is not None or not any(map(str.strip, row))
+    return not any(map(str.strip, row[1:] if _FENCE.fullmatch(row[0]) else row))
 
 
 def _fit_row(table: Table, number: int, row: list[str], columns: TextColumns) -> list[str]:

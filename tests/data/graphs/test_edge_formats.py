@@ -284,6 +284,74 @@ def test_edges_with_another_separator_are_refused(file: Path, separator: str, no
         facts(file, text)
 
 
+@pytest.mark.parametrize(
+    "form",
+    [
+        "n{s}: n{t}",
+        "n{s}:\tn{t}",
+        "n{s} - n{t}",
+        "n{s} \N{EM DASH} n{t}",
+        "n{s} > n{t}",
+        "n{s} <- n{t}",
+        "n{s} = n{t}",
+        "n{s} -> n{t};",
+        "- n{s} n{t}",
+        "n{s} likes n{t}",
+        "New York{s} - New York{t}",
+        "New York{s}: New York{t}",
+        "({s}, {t})",
+        "({s},{t}),",
+        "[{s} {t}]",
+        "('n{s}', 'n{t}', 0.5)",
+    ],
+)
+def test_punctuation_of_another_notation_does_not_become_part_of_a_node(
+    file: Path, form: str
+) -> None:
+    with pytest.raises(DataSetError, match="line 1 is not a valid edge"):
+        facts(file, lines(form))
+
+
+@pytest.mark.parametrize(
+    "node", ["Abba - Song {}", "Mercury (planet {})", "Talk: page {}", "(untitled {})", "@u{}"]
+)
+def test_names_may_contain_punctuation(file: Path, node: str) -> None:
+    found = facts(file, lines(f"{node.format('{s}')}\t{node.format('{t}')}"))
+    assert (found.nodes, found.edges) == (6, 8)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        lines("{s},{t}" + ",0" * 783, "label," + ",".join(f"p{n}" for n in range(784)) + "\n"),
+        lines("{s} {t} 70 180 33"),
+        lines("n{s};n{t};Basel;red;tall", "first;last;town;hair;size\n"),
+    ],
+    ids=["pixels", "numbers", "names"],
+)
+def test_wide_table_is_no_graph_unless_its_header_names_the_nodes(file: Path, text: str) -> None:
+    with pytest.raises(DataSetError, match=r"is a table of (785|5) columns"):
+        facts(file, text)
+
+
+@pytest.mark.parametrize(
+    ("text", "note"),
+    [
+        (lines("{s},{t}", "u,v\n"), "'u' to column 'v'"),
+        (lines("{s} {t} 2 1082040961"), "1 to column 2; 1 other column is ignored"),
+        (lines("{s}\t{t}\tan old friend of mine"), "1 to column 2; 1 other column is ignored"),
+        (
+            lines("7,{s},{t},8,9", "a,from,to,b,c\n"),
+            "'from' to column 'to'; 3 other columns are ignored",
+        ),
+    ],
+)
+def test_unknown_header_and_unused_columns_are_reported(file: Path, text: str, note: str) -> None:
+    found = facts(file, text)
+    assert (found.nodes, found.edges) == (6, 8)
+    assert f"edges lead from column {note}" in found.notes
+
+
 def test_parsing_decisions_are_reported_as_notes(file: Path) -> None:
     found = facts(file, lines("{n}\t{s}\t{t}"))
     assert found.notes == ("the first column holds row numbers and is skipped",)

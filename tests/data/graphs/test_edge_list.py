@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from greedw_p2p.data.graphs import edge_lines, edge_list
-from greedw_p2p.data.graphs.edge_format import SAMPLE_ROWS
 from greedw_p2p.data.graphs.edge_lines import EdgeParser, InvalidLineError, LineLayout
 from greedw_p2p.data.graphs.edge_list import read_edge_list
+from greedw_p2p.data.graphs.edge_rows import SAMPLE_ROWS
 from greedw_p2p.data.graphs.graph import load_graph
 from greedw_p2p.data.graphs.node_names import name_of, read_names
 from greedw_p2p.errors import DataSetError
@@ -253,7 +253,7 @@ def test_damaged_or_mismatched_name_file_is_rejected(tmp_path: Path) -> None:
     assert read_names(str(file)) == ("one", "two \x85 three")
     with pytest.raises(DataSetError, match="none for node 2"):
         name_of(read_names(str(file)), 2)
-    file.write_bytes(b"one\n\xff")
+    file.write_bytes(b"one\n\x81")
     with pytest.raises(DataSetError, match="line 2 is neither UTF-8"):
         read_names(str(file))
     file.write_bytes(gzip.compress(b"one\n")[:-4])

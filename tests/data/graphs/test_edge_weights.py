@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from greedw_p2p.data.graphs.edge_format import SAMPLE_ROWS
 from greedw_p2p.data.graphs.edge_list import read_edge_list
+from greedw_p2p.data.graphs.edge_rows import SAMPLE_ROWS
 from greedw_p2p.errors import DataSetError
 
 SEPARATORS = {"comma": ",", "semicolon": ";", "tab": "\t", "comma and space": ", "}

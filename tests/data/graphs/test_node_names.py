@@ -52,6 +52,10 @@ def test_parsing_decisions_are_reported_as_notes(file: Path) -> None:
         "column 1 holds the node ids, and the other column their names",
         "2 nodes up to 3 have no name",
     ]
+    notes.clear()
+    file.write_text("1,two\nid,name\n0,one\n")
+    assert read_names(str(file), notes) == ("one",)
+    assert notes == ["line 2 is the header; the lines above it are ignored"]
 
 
 @pytest.mark.parametrize(
