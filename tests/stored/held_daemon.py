@@ -55,7 +55,7 @@ def run_daemon():
     hold(RunPreparer, "_provide_project", lambda _, order, _turn: case_of(order) == "receiving")
     hold(
         ResultDownload,
-        "_complete",
+        "_fetch_parts",
         lambda self, name, *_: (case_of(self._order), name) == ("fetching", CONTENTS_NAME),
     )
     hold(RunSender, "_deliver", lambda _, run: case_of(run.order) in {"delivering", "applying"})
