@@ -124,14 +124,14 @@ def test_late_write_to_a_shared_weight_restarts_the_script(start_greedw, pair, w
 
 @pytest.mark.parametrize(
     ("output", "workers"),
-    [("late-print", [THREAD]), ("late-temporary", [THREAD, PROCESS]), ("late-tracker", [PROCESS])],
+    [("late-print", [THREAD]), ("late-temporary", [THREAD, PROCESS]), ("late-library", [PROCESS])],
 )
 def test_output_of_a_share_stays_out_of_the_scripts_logs(start_greedw, pair, output, workers):
     run = Run(start_greedw, pair.first, "loop", output)
 
     run.assert_pythons_result()
     sizes = set(re.findall(r"reported size (\d+)", run.output + Path("../out.sizes").read_text()))
-    # A share has 4 samples. The script's checks have 2, and reach its files and trackers.
+    # A share has 4 samples. The script's checks have 2, and reach its files.
     assert sizes <= (set() if output == "late-print" else {"2"})
     assert run.workers == workers, run.log
     run.assert_both_have_computed()

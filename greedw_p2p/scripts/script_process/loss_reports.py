@@ -2,12 +2,13 @@
 
 Two rules find such a loss before one of greedw's checks adds an entry to the log:
 
-1. Its own code, on any branch, names a known tracker or a file that is open for its output.
+1. Its own code, on any branch, names a file that is open for its output, or calls a possible
+   tracker (``step_output.py``) for an effect instead of a result (``call_effects.py``).
 2. A check's call of the loss is about to write a file, other than a temporary one or a cache.
 
 A write that only later steps make fails the member's step, or the check, before it happens. The
-script then computes that step and all later ones. A record of ``logging`` for a file fails only a
-member's step, because the checks discard their records.
+script then computes that step and all later ones. A record of ``logging`` that is not for the
+terminal fails only a member's step, because the checks discard their records.
 """
 
 import logging
@@ -15,7 +16,8 @@ import os
 import tempfile
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
+from functools import cache, partial
+from types import CodeType, FunctionType
 from typing import Final
 
 from greedw_p2p.compute import patches
@@ -25,22 +27,29 @@ from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.shipping.file_layout import is_within
 from greedw_p2p.errors import Cause
 from greedw_p2p.scripts.inputs.file_uses import NATIVE_FUNCTIONS, FileUse, reporting_file_uses
-from greedw_p2p.scripts.inputs.input_search import InputSearch
+from greedw_p2p.scripts.inputs.input_records import COLLATE_ROOT, DATA_ROOT
+from greedw_p2p.scripts.inputs.input_search import STEP_METHODS, InputSearch
 from greedw_p2p.scripts.inputs.step_files import describe_files
 from greedw_p2p.scripts.machine.discarded_output import is_checking
+from greedw_p2p.scripts.objects.contents import is_a
 from greedw_p2p.scripts.objects.side_effects import assigned
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Loss, Recipe
+from greedw_p2p.scripts.script_code.call_effects import effect_names, names_in
 from greedw_p2p.scripts.script_code.own_code import is_own_file
 from greedw_p2p.scripts.script_process.step_output import (
     OPEN_LOG,
+    STREAM,
     is_own_write,
     possible_trackers,
 )
 
-_TRACKERS: Final = (
-    "accelerate.tracking", "aim", "clearml", "comet_ml", "dvclive", "mlflow", "neptune", "swanlab",
-    "tensorboardX", "torch.utils.tensorboard", "trackio", "wandb",
-)  # fmt: skip
+_LIKE_PRINT: Final = frozenset(
+    {STREAM, "_thread", "gc", "ipdb", "pdb", "pprint", "sys", "threading", "tqdm", "traceback"}
+)
+"""Their effects end with the process or its terminal, so they keep no log."""
+
+_LOSS_FUNCTIONS: Final = frozenset({*STEP_METHODS, "backward", "compute_loss_func", "forward"})
+_DATA_FUNCTIONS: Final = frozenset({"__getitem__", "__getitems__"})
 
 _LOGGER_USES: Final = frozenset({"experiment", "log_image", "log_metrics", "log_table", "log_text"})
 """These tell Lightning's ``logger`` from an attribute with a logger of ``logging``."""
@@ -77,7 +86,7 @@ class LossFileGuard:
 
 @contextmanager
 def refusing_log_records() -> Generator[None]:
-    """Return a context that raises ProgramError at its end if the script has logged to a file."""
+    """Return a context that raises ProgramError at its end if the script has added to a log."""
     call_handlers, paths = logging.Logger.callHandlers, list[str]()
 
     def note_files(logger: logging.Logger, record: logging.LogRecord) -> None:
@@ -93,15 +102,21 @@ def refusing_log_records() -> Generator[None]:
 
 def _log_files(logger: logging.Logger, record: logging.LogRecord) -> Iterator[str]:
     for handler in logger.handlers:
-        if isinstance(handler, logging.FileHandler) and record.levelno >= handler.level:
+        if record.levelno < handler.level or isinstance(handler, logging.NullHandler):
+            continue
+        if isinstance(handler, logging.FileHandler):
             yield handler.baseFilename
+        elif (stream := getattr(handler, "stream", None)) is None:
+            yield f"the log of a {type(handler).__name__}"
+        elif isinstance(name := getattr(stream, "name", None), str) and os.path.isfile(name):
+            yield name
     if logger.propagate and logger.parent:
         yield from _log_files(logger.parent, record)
 
 
 def _write_error(path: str) -> ProgramError:
     name = os.path.basename(path)  # a member has the file in another directory
-    return ProgramError(f"the loss writes the file {name}", cause=Cause.WROTE_FILE, subject=name)
+    return ProgramError(f"the loss writes to {name}", cause=Cause.WROTE_FILE, subject=name)
 
 
 @contextmanager
@@ -138,15 +153,44 @@ def _guarded(
 
 
 def trackers_of(search: InputSearch) -> Iterator[str]:
-    """Yield the names of the logs and the known trackers that a step's own code can use."""
-    for name in possible_trackers(search):
+    """Yield the names of the logs and the trackers to which a step's own code can report."""
+    effects = cache(lambda: effect_names(_loss_functions(search)))
+    for name, variables in possible_trackers(search):
         if name == OPEN_LOG:
             yield name
         elif name in {"logger", "loggers"}:
             if _LOGGER_USES & (search.names.attributes | search.names.methods):
                 yield "Lightning's logger"
-        else:
-            yield from (one for one in _TRACKERS if f"{name}.".startswith(f"{one}."))
+        elif name.partition(".")[0] not in _LIKE_PRINT and variables & effects():
+            yield name
+
+
+def _loss_functions(search: InputSearch) -> dict[CodeType, str]:
+    """Return the script's functions with their variables, except those only for data or evaluation.
+
+    A function that no other one names is a hook or the loss itself.
+    """
+    names = search.names
+    variables = {one: one.co_name for one in names.executed if "<" not in one.co_qualname}
+    outside = set[CodeType]()
+    for found in search.inputs():
+        if is_a(found.value, FunctionType):
+            code = found.value.__code__
+            path = found.path[:-1] if is_a(found.holder, partial) else found.path
+            is_hook = any(str(key).endswith("_hooks") for key in path[-2:-1])
+            variables[code] = "" if is_hook else str(path[-1])
+            is_used = found.is_used or len(path) == 1 or path[-1] in _LOSS_FUNCTIONS
+            if path[0] in {DATA_ROOT, COLLATE_ROOT} or not (is_used or code in names.executed):
+                outside.add(code)
+    unreached = {code: name for code, name in variables.items() if code in names.functions}
+    named = _DATA_FUNCTIONS.union(*map(names_in, unreached)) - _LOSS_FUNCTIONS
+    pending = [code for code, name in unreached.items() if not (code in outside or name in named)]
+    reached: dict[CodeType, str] = {}
+    while pending:
+        reached |= {code: unreached.pop(code) for code in pending}
+        called = set[str]().union(*map(names_in, pending))
+        pending = [code for code, name in unreached.items() if {name, code.co_name} & called]
+    return reached
 
 
 def _refusal(recipe: Recipe, action: str) -> ProgramError:

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from greedw_p2p.compute.interception.caches import cache_directories
@@ -28,7 +28,7 @@ from greedw_p2p.scripts.inputs.file_uses import NATIVE_FUNCTIONS, FileUse, repor
 from greedw_p2p.scripts.inputs.input_search import InputSearch
 from greedw_p2p.scripts.inputs.step_files import is_ignored
 from greedw_p2p.scripts.machine.discarded_output import discarding_output
-from greedw_p2p.scripts.objects.contents import is_a
+from greedw_p2p.scripts.objects.contents import CONTAINERS, is_a
 from greedw_p2p.scripts.script_code.origins import (
     call_stack,
     class_names,
@@ -43,10 +43,11 @@ _COMPUTING_PACKAGES: Final = frozenset({
     "dataclasses", "enum", "functools", "genericpath", "glob", "heapq", "io", "itertools", "json",
     "logging", "math", "mmap", "operator", "os", "pathlib", "pickle", "posix", "posixpath",
     "random", "re", "statistics", "string", "time", "types", "typing", "warnings",
-    "PIL", "accelerate", "albumentations", "datasets", "diffusers", "einops", "kornia",
-    "librosa", "lightning", "lightning_fabric", "numpy", "omegaconf", "pandas", "peft", "pyarrow",
-    "pytorch_lightning", "scipy", "sentence_transformers", "sklearn", "timm", "tokenizers", "torch",
-    "torchmetrics", "torchvision", "transformers", "trl", *GREEDW_MODULES,
+    "PIL", "accelerate", "albumentations", "bitsandbytes", "cupy", "datasets", "diffusers",
+    "einops", "flash_attn", "kornia", "librosa", "lightning", "lightning_fabric", "numba", "numpy",
+    "omegaconf", "pandas", "peft", "pyarrow", "pytorch_lightning", "scipy", "sentence_transformers",
+    "sklearn", "timm", "tokenizers", "torch", "torchmetrics", "torchvision", "transformers",
+    "triton", "trl", "xformers", *GREEDW_MODULES,
 })  # fmt: skip
 """Their output takes the first two ways, apart from that of ``_TRACKER_MODULES``.
 
@@ -60,10 +61,14 @@ _TRACKER_MODULES: Final = (
 )  # fmt: skip
 
 OPEN_LOG: Final = "an open file"
+STREAM: Final = "a stream"
 _TABLE_WRITERS: Final = frozenset({"_csv.writer", "csv.DictWriter"})
 
 _LIGHTNING_TRACKERS: Final = frozenset({"logger", "loggers"})
 """The properties of Lightning's module and trainer, whose values the search does not reach."""
+
+_HOLDERS: Final[Any] = (*CONTAINERS, CellType, MethodType)
+"""Code knows the parts of these by their holder's name."""
 
 _WRITING_USES: Final = FileUse.OPEN_WRITABLE, FileUse.WRITE, FileUse.UNLINK
 _OPENING_PACKAGES: Final = frozenset({"pathlib", *GREEDW_MODULES})
@@ -75,20 +80,32 @@ class StepWriteError(BaseException):
 
 def possible_tracker(search: InputSearch) -> str:
     """Return the name of a library or a class through which a step may report; or else ""."""
-    return next(possible_trackers(search), "")
+    return next((name for name, _ in possible_trackers(search)), "")
 
 
-def possible_trackers(search: InputSearch) -> Iterator[str]:
-    """Yield all candidates of ``possible_tracker``."""
+def possible_trackers(search: InputSearch) -> Iterator[tuple[str, set[object]]]:
+    """Yield all candidates of ``possible_tracker``, each with the names that code has for it."""
     inputs, names = search.inputs(), search.names
     for modules in names.imports.values():
-        yield from (one for one in modules if not _only_computes(one))
+        yield from ((one, {*one.split(".")}) for one in modules if not _only_computes(one))
     if any("LightningModule" in class_names(one) for one in search.roots().values()):
-        yield from sorted(_LIGHTNING_TRACKERS & names.attributes)
+        yield from ((one, {one}) for one in sorted(_LIGHTNING_TRACKERS & names.attributes))
     for found in inputs:
+        for function, argument in _bound_arguments(found.value):
+            yield from ((one, {f"{function}()"}) for one in _trackers_in(argument))
         if parts := found.parts:
+            outer = found.path[-2:] if is_a(found.value, _HOLDERS) else ()
             for key in search.direct_keys(found, parts) & parts.keys():
-                yield from _trackers_in(parts[key])
+                yield from ((one, {*outer, key}) for one in _trackers_in(parts[key]))
+
+
+def _bound_arguments(value: Any) -> Iterator[tuple[str, object]]:  # noqa: ANN401
+    """Yield the values that one of the script's functions gets without a call passing them."""
+    function = value.func if is_a(value, partial) else value
+    if is_a(function, FunctionType) and is_own_module(function.__module__):
+        bound = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+        bound += [] if function is value else [*value.args, *value.keywords.values()]
+        yield from ((function.__code__.co_name, one) for one in bound)
 
 
 def _trackers_in(value: Any) -> Iterator[str]:  # noqa: ANN401
@@ -100,7 +117,7 @@ def _trackers_in(value: Any) -> Iterator[str]:  # noqa: ANN401
         yield from _trackers_in(value.__self__)
     elif is_a(value, io.IOBase):
         if not (value.closed or is_a(value, io.BufferedReader)) and value.writable():
-            yield OPEN_LOG if _is_log(value) else "a stream"
+            yield OPEN_LOG if _is_log(value) else STREAM
     elif _TABLE_WRITERS & library_classes(kind):
         yield OPEN_LOG
     elif "accelerate.Accelerator" in library_classes(kind):

@@ -290,20 +290,20 @@ class ReportingTraining(Training):
             SCRATCH.unlink()
 
 
-class TrackedTraining(ReportingTraining):
-    """Reports through a library that greedw does not know as a tracker."""
+class EncodingTraining(ReportingTraining):
+    """Uses a result of a library that greedw does not know."""
 
     def __init__(self, fold):
         super().__init__(fold)
-        self.tracker = codecs.getwriter("ascii")(open(f"../{OUT}.sizes", "wb", buffering=0))
+        self.encoder = codecs.getincrementalencoder("ascii")()
 
     def report(self, text):
-        self.tracker.writelines([text])
+        assert self.encoder.encode(text)
 
 
 def training_class():
-    if "late-tracker" in FEATURES:
-        return TrackedTraining
+    if "late-library" in FEATURES:
+        return EncodingTraining
     reports = FEATURES & {"late-print", "late-logging", "late-file", "late-save", "late-temporary"}
     return ReportingTraining if reports else Training
 

@@ -70,6 +70,10 @@ trainer.train()
 LOOP = "torch._dynamo"
 APPEND = "with open('log', 'a') as file: print(value.item(), file=file)"
 WANDB = "wandb = sys.modules['wandb'] = types.ModuleType('wandb'); wandb.log = lambda _: None"
+STRUCTLOG = """
+import structlog
+events = structlog.wrap_logger(structlog.WriteLogger(log), [structlog.processors.JSONRenderer()])
+"""
 OUTSIDE = "tempfile.tempdir = tempfile.mkdtemp(dir='.')"  # the tests' own directory is temporary
 LIBRARY_CACHE = f"""{OUTSIDE}
 cache = Path("../kernels").resolve()
@@ -119,6 +123,9 @@ def run(call, tmp_path):
         (LOOP, "torch.save(batch, 'batch.pt')", "", "writes the file batch.pt"),
         (LOOP, "Path('../log').write_text('')", OUTSIDE, "writes the file /"),
         (LOOP, "if value < 0.1: wandb.log({'loss': value})", WANDB, "reports to wandb"),
+        (LOOP, "events.info('step', loss=value.item())", STRUCTLOG, "reports to structlog"),
+        ("lightning", "events.info('step', loss=value.item())", STRUCTLOG, "reports to structlog"),
+        ("transformers.trainer", "events.info('step')", STRUCTLOG, "reports to structlog"),
         ("lightning", APPEND, "", "writes the file log"),
         ("lightning", "self.logger.experiment.write(f'{value}')", "", "Lightning's logger"),
         ("transformers.trainer", APPEND, "", "writes the file log"),
