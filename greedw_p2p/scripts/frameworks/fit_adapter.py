@@ -44,6 +44,7 @@ from greedw_p2p.scripts.objects.side_effects import assigned, followed_by
 from greedw_p2p.scripts.recipes.loss_scale import LossScale
 from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler, repeatable_schedulers
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Recipe
+from greedw_p2p.scripts.recipes.step_values import LATE_VALUE, BatchValues
 from greedw_p2p.scripts.script_code.origins import class_names
 from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
 from greedw_p2p.scripts.session import ScriptSession, TrainingRole
@@ -423,7 +424,9 @@ class _FitAdapter:
             remote_training.diverge("changed the optimizer, the accumulation or the clipping")
         total = remote_training.begin_batch(index)
         remote_training.note_batch(batch)
-        if total is not None and (name := self._values.missing_monitor(remote_training.values())):
+        if total is not None and BatchValues(remote_training.values(), 0).has_unexpected:
+            remote_training.diverge(LATE_VALUE)
+        elif total is not None and (name := self._values.missing_monitor(remote_training.values())):
             remote_training.diverge(f"logged the monitored value {name} in only some batches")
         if total is None or not remote_training.is_following:
             with remote_training.computing():

@@ -15,7 +15,7 @@ from greedw_p2p.compute import patches
 from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.programs.type_guards import attributes_of, is_list_or_tuple, is_mapping
-from greedw_p2p.compute.pytorch.tensors import Tensor, flatten_arguments, torch
+from greedw_p2p.compute.pytorch.tensors import Tensor, torch
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Recipe
 from greedw_p2p.scripts.recipes.step_values import (
     BatchValues,
@@ -306,30 +306,16 @@ class LightningValues(StepValues):
     # -- the job's steps --------------------------------------------------------------------------
 
     def missing_monitor(self, values: Mapping[str, float]) -> str:
-        """Return a monitored name that this step may have logged, although no trial has; or "".
-
-        A job reports only that a step has recorded an unknown value, and not its name.
-        """
-        batch = BatchValues(values, 0)
-        if not batch.may_have_unexpected:
+        """Return a monitored name that no trial has logged, if the step's values are lost."""
+        if BatchValues(values, 0).has_row:
             return ""
-        trainer = self._module.trainer
         known = _shown_names(site.subject.removeprefix(_LOGGED) for site in self._sites.values())
-        unknown = self._monitored() - known
-        suspects = _shown_names(self._logged_names())
-        if batch.has_row:
-            code = getattr(inspect.unwrap(self._module.__class__.training_step), "__code__", None)
-            constants = flatten_arguments(() if code is None else code.co_consts)
-            suspects |= _shown_names(one for one in constants if isinstance(one, str))
-            if not trainer.enable_validation:
-                suspects |= unknown.difference(trainer.callback_metrics)
-        return min(unknown & suspects, default="")
+        return min((self._monitored() - known) & _shown_names(self._logged_names()), default="")
 
     def replay(self, loss: Tensor, values: Mapping[str, float]) -> object:
         """Record one batch of a step that the job has computed, and return the step's output."""
         index = self._module.trainer.fit_loop.epoch_loop.batch_idx % self._accumulate
         batch = BatchValues(values, index)
-        self._check_unexpected(batch)
         self._report_missing(self._unavailable, _UNAVAILABLE_CAUSE)
         self._note_losses(batch)
         self._note_incomplete(batch)

@@ -147,7 +147,7 @@ class LoopMetrics(StepValues):
     def divergence(self, values: Mapping[str, float], batches: int) -> Divergence | None:
         """Return why a job's values lack the metrics of a step, if they do."""
         for batch in (BatchValues(values, index) for index in range(batches)):
-            if batch.has_row and batch.may_have_unexpected:
+            if batch.has_unexpected:
                 return _OTHER_METRICS
             for column in self._columns:
                 is_whole = column.combination is Combination.NEEDED_WHOLE

@@ -33,6 +33,7 @@ from greedw_p2p.scripts.objects.contents import is_a
 from greedw_p2p.scripts.recipes.loss_scale import LossScale
 from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler, repeatable_schedulers
 from greedw_p2p.scripts.recipes.recipe import Recipe
+from greedw_p2p.scripts.recipes.step_values import LATE_VALUE
 from greedw_p2p.scripts.script_code.origins import class_names
 from greedw_p2p.scripts.script_process.model_traversals import (
     OperationCounter,
@@ -238,6 +239,9 @@ class _TrainerAdapter:
         index = step % settings.steps_per_epoch * settings.accumulate + self._batches_done
         needs_norm = self._values.logs_next_step(settings.steps_per_epoch)
         loss = remote_training.begin_batch(index, needs_norm=needs_norm)
+        if loss is not None and self._values.is_late(remote_training.values()):
+            remote_training.diverge(LATE_VALUE)
+            loss = None
         remote_training.note_batch(inputs)
         batches = settings.batches_in(step)
         if self._scalers and not self._batches_done:

@@ -39,6 +39,7 @@ _STORES: Final = ("_metrics", "_stored_metrics")
 
 _TOKEN_COUNTER: Final = "_total_train_tokens"  # noqa: S105
 _TOKENS: Final = "num_tokens"
+_LOG: Final = "the trainer's log"
 _IGNORED_LABEL: Final = -100
 _LOGGED_CAUSE: Final = "the step calls the trainer's log, which is skipped while a job computes it"
 
@@ -77,6 +78,11 @@ class TrainerValues(StepValues):
 
     def _skip_log(self, logs: Mapping[str, float], *_: object, **__: object) -> None:
         self._skipped_logs.update(logs)
+        record(_LOG, None)
+
+    def is_late(self, values: Mapping[str, float]) -> bool:
+        """Return whether a job's step has a value of which no warning has told."""
+        return BatchValues(values, 0).has_unexpected and not self._skipped_logs
 
     @contextmanager
     def _recording_metrics(self) -> Generator[None]:
@@ -114,7 +120,7 @@ class TrainerValues(StepValues):
             return
         with torch.no_grad():
             trials = self._run_trials(recipe)
-        columns = columns_of(trials, lambda _: False)
+        columns = [one for one in columns_of(trials, lambda _: False) if one.key != _LOG]
         self._keys = [column.key for column in columns]
         self.names = names_of(within_limit(columns, recipe.settings.accumulate))
 
@@ -135,7 +141,6 @@ class TrainerValues(StepValues):
         trainer, step = self._trainer, self._trainer.state.global_step
         self._step, self._batch = step, self._batch + 1 if step == self._step else 0
         self._replayed, batch = values, BatchValues(values, self._batch)
-        self._check_unexpected(batch)
         self._report_missing(sorted(self._skipped_logs), _LOGGED_CAUSE)
         if (name := self._store_name) is None:
             return

@@ -38,6 +38,9 @@ BUFFER_REMEDY: Final = (
     "may change the result"
 )
 
+LATE_VALUE: Final = "logged a value that its tested batches do not log"
+"""The reason for which a script computes a step that has an unexpected value."""
+
 _HAS_ROW: Final = "has row"
 _UNEXPECTED: Final = "unexpected"
 """The column that marks a value which no call before the submission has recorded."""
@@ -142,13 +145,6 @@ class StepValues:
         if new := [one for one in dict.fromkeys(subjects) if one not in self._missing]:
             self._missing |= set(new)
             print_warning(f"the other machines cannot return {', '.join(new)}: {cause}")
-
-    def _check_unexpected(self, batch: "BatchValues") -> None:
-        if batch.has_row and batch.may_have_unexpected:
-            self._report_missing(
-                ["a value that the training step records only on some batches"],
-                "no batch that was tried before the training has recorded it",
-            )
 
 
 def record(key: str, value: Value) -> None:
@@ -329,6 +325,11 @@ class BatchValues(NamedTuple):
     def may_have_unexpected(self) -> bool:
         """Whether the batch may have recorded a value that no trial has shown."""
         return self.is_lost(_UNEXPECTED)
+
+    @property
+    def has_unexpected(self) -> bool:
+        """Whether the step is known to have recorded such a value."""
+        return self.has_row and self.may_have_unexpected
 
     def is_lost(self, key: str) -> bool:
         """Return whether the batch may have recorded a value that is not known."""

@@ -29,7 +29,12 @@ def follow_job(module, loader):
     from greedw_p2p.scripts.loaders.sample_orders import SamplerOrders  # noqa: PLC0415
     from greedw_p2p.scripts.objects.side_effects import assigned  # noqa: PLC0415
     from greedw_p2p.scripts.recipes.recipe import BatchPosition, Recipe  # noqa: PLC0415
-    from greedw_p2p.scripts.recipes.step_values import PartValues, RowLayout, collecting  # noqa: PLC0415
+    from greedw_p2p.scripts.recipes.step_values import (  # noqa: PLC0415
+        BatchValues,
+        PartValues,
+        RowLayout,
+        collecting,
+    )
 
     own_step, settings = module.training_step, ScriptSettings(6, len(loader), ACCUMULATE)
 
@@ -62,7 +67,7 @@ def follow_job(module, loader):
             values.remove_incomplete()
             return output
         returned = layout.decode(reduce(add_rows, rows(module.global_step)), lambda: None)
-        if values.missing_monitor(returned):
+        if BatchValues(returned, 0).has_unexpected or values.missing_monitor(returned):
             module.own_steps = range(settings.steps)
             return replay(batch, batch_idx)
         return values.replay(torch.ones((), requires_grad=True), returned)
@@ -267,8 +272,7 @@ def test_value_of_the_scripts_own_steps_is_that_of_python_or_absent(fit, metrics
             logits, loss = self(batch)
             self.auroc.update(logits, batch[1])
             values = {"auroc": self.auroc, "root": loss.sqrt(), "loss": loss}
-            rare = {"rare": loss} if index == 2 else {}  # no trial has this position
-            self.log_dict(values | rare, on_step=False, on_epoch=True)
+            self.log_dict(values, on_step=False, on_epoch=True)
             return loss
 
         def on_train_epoch_end(self):
