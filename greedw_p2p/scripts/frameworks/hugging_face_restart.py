@@ -115,8 +115,8 @@ class TrainerRestarts:
         recipe = self._recipe
         return {
             "attributes": self._attributes.state(),
-            "models": self._models.state(lambda: (one.value for one in recipe.search.inputs())),
-            "variables": self._variables.state(recipe.module),
+            "models": self._models.state(recipe.input_values),
+            "variables": self._variables.state(recipe.module, recipe.input_values),
         }
 
     def _restore_script(self, state: dict[str, Any]) -> None:

@@ -334,7 +334,8 @@ def _follow(
     shared = SharedVariables(session)
 
     def script_state() -> dict[str, object]:
-        return {_VARIABLES: variables.state(recipe.module), _COUNTERS: counters.state()}
+        state = variables.state(recipe.module, recipe.input_values)
+        return {_VARIABLES: state, _COUNTERS: counters.state()}
 
     def parts() -> Mapping[str, object]:
         return {**script_state(), _OPTIMIZER: optimizer_settings(recipe.optimization)}

@@ -1,6 +1,6 @@
 """Finds out whether code uses a variable, by replacing its value with a placeholder."""
 
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Container, Generator, Iterable
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -70,8 +70,23 @@ def _placeholder(place: Place, used: list[Place]) -> object:
         used.append(place)
         raise PlaceholderUseError(place.key)
 
+    return placeholder(use, _ADDITIONS)
+
+
+class _Placeholder:
+    pass
+
+
+def placeholder(use: Callable[..., NoReturn], ignored: Container[str] = ()) -> object:
+    """Return an object that calls ``use`` when it is used, except by the ``ignored`` methods."""
+
     def attribute(_: object, name: str) -> object:
-        return patches.do_nothing if name in _ADDITIONS else use()
+        return patches.do_nothing if name in ignored else use()
 
     methods = {f"__{name}__": use for name in _METHODS}
-    return type("Placeholder", (), {**methods, "__getattr__": attribute})()
+    return type("Placeholder", (_Placeholder,), {**methods, "__getattr__": attribute})()
+
+
+def is_placeholder(value: object) -> bool:
+    """Return whether a value is a result of ``placeholder``."""
+    return is_a(value, _Placeholder)

@@ -304,6 +304,10 @@ class Recipe:
         more = {"the weight averages": rules, "the gradient hooks": self._own_hooks()}
         return {**own, **self.sources, **more, OPTIMIZER_ROOT: self.optimizer}
 
+    def input_values(self) -> list[object]:
+        """Return the objects that a step can reach."""
+        return [one.value for one in self.search.inputs()]
+
     def state_tensors(self) -> list[tuple[str, Tensor]]:
         """Return the tensors that a step changes, with their names."""
         changed = set(map(id, (*self.trained, *self.writes.current_tensors())))

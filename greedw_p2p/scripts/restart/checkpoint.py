@@ -18,16 +18,22 @@ from typing import Any, Final, Self, TypeAlias
 
 import numpy as np
 
-from greedw_p2p.compute.program_errors import format_names
 from greedw_p2p.compute.programs.host import print_warning
 from greedw_p2p.compute.programs.type_guards import attributes_of
 from greedw_p2p.compute.pytorch.tensors import Tensor, torch
 from greedw_p2p.disk_limit import RECORD_BYTES_MAX, wait_for_room
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
-from greedw_p2p.scripts.objects.contents import ARRAYS, is_a, parts_of, set_content, version_of
+from greedw_p2p.scripts.objects.contents import (
+    ARRAYS,
+    is_a,
+    parts_of,
+    set_content,
+    version_of,
+)
 from greedw_p2p.scripts.recipes.optimization import Optimization, group_names, regroup
 from greedw_p2p.scripts.recipes.scheduler_state import load_scheduler_state, scheduler_state
+from greedw_p2p.scripts.restart.changed_objects import ChangedObjects, Changes
 from greedw_p2p.scripts.restart.histories import (
     HISTORIES,
     HistoryStart,
@@ -40,7 +46,12 @@ from greedw_p2p.scripts.restart.nested_items import (
     SEARCHED_DEPTH,
     NestedItems,
 )
-from greedw_p2p.scripts.restart.pickled_values import try_pickle, unpickle
+from greedw_p2p.scripts.restart.pickled_values import (
+    lost_value,
+    restart_error,
+    try_pickle,
+    unpickle,
+)
 from greedw_p2p.scripts.restart.start_state import (
     decode_optimizer_state,
     encode_optimizer_state,
@@ -56,7 +67,7 @@ _MARKER: Final = "greedw-restart"
 """An empty file that distinguishes a restart checkpoint from a framework's own."""
 
 _COMPARED_BYTES_MAX: Final = 2**20
-"""A larger numpy array is assumed to be data, which the script does not change in place."""
+"""A larger numpy array is left to ``ChangedObjects``."""
 
 _SCALARS: Final[Any] = (type(None), int, float, str, bytes, Enum, PurePath, np.generic)
 _PLAIN_TYPES: Final[dict[Any, Any]] = {defaultdict: dict, deque: list}
@@ -71,6 +82,9 @@ _Stored: TypeAlias = bytes | Tensor | dict[str, Any] | None
 """A dict has the starts of the value's histories, and the encoded rest; or a pickle."""
 
 _PICKLE: Final = "pickle"
+
+_OBJECTS: Final = ("", 0), "objects"
+"""The key of the changes within objects. They are one pickle, because objects may share parts."""
 
 _PICKLED_BYTES_MAX: Final = 2**16
 """More bytes are stored as a tensor, because ``torch.save`` converts bytes to text."""
@@ -178,8 +192,8 @@ def restore_optimizer_settings(optimization: Optimization, state: dict[str, Any]
 class ChangedAttributes:
     """The attributes of callbacks and similar objects that have changed during the training.
 
-    Few callbacks declare their state, such as a best score, to their framework. A restart names
-    the attributes that are neither plain data nor a pickled result, such as an open file.
+    Few callbacks declare their state, such as a best score, to their framework. After a restart, an
+    attribute whose value has no stored form, such as an open file, is a ``lost_value``.
     """
 
     def __init__(
@@ -199,13 +213,18 @@ class ChangedAttributes:
             self._owners[kind, sum(kind == other for other, _ in self._owners)] = owner
         self._ignored = ignored
         self._initial = {(key, name): _marked(value) for key, name, value in self._all()}
-        self._has_warned = False
+        self._objects: Final = ChangedObjects()
+        self._add_objects(self._initial)
 
     def add(self, key: tuple[str, int], attributes: Mapping[str, object]) -> None:
         """Record the initial values of an owner's further attributes."""
-        with suppress(AttributeError):  # it has not been computed yet
-            del self._known_objects
         self._initial.update({(key, name): _marked(one) for name, one in attributes.items()})
+        del self._known_objects
+        self._add_objects([(key, name) for name in attributes])
+
+    def _add_objects(self, places: Collection[tuple[tuple[str, int], str]]) -> None:
+        variables: dict[Hashable, NestedItems] = {one: self._initial[one][0] for one in places}
+        self._objects.add(variables, self._known_objects)
 
     def state(self) -> dict[tuple[tuple[str, int], str], _Stored]:
         """Return each changed attribute in its stored form, or None if it cannot be restored."""
@@ -225,11 +244,39 @@ class ChangedAttributes:
                 if stored is None:
                     stored = self._pickle(value, self._known_besides(value, (key, name)))
                 state[key, name] = stored
+        if changes := self._objects.changes():
+            state[_OBJECTS] = self._pickle_changes(changes)
         return state
+
+    def _pickle_changes(self, changes: Changes) -> _Stored:
+        """Store an attribute that has no pickle as the name of its variable."""
+        known = self._known_besides(None, None)
+        if (stored := self._pickle((changes, []), known)) is not None:
+            return stored
+        keys = [(name, key) for name, parts in changes.items() for key in parts]
+        lost = [
+            (name, key) for name, key in keys if try_pickle([changes[name][key]], known) is None
+        ]
+        for name, key in lost:
+            del changes[name][key]
+        return self._pickle((changes, lost), known)
+
+    def _restore_objects(self, stored: _Stored) -> None:
+        decoded = Unknown("") if stored is None else attempt(self._decode, stored)
+        if isinstance(decoded, Unknown):
+            raise restart_error(f"an object that it has changed in place ({decoded.reason})")
+        changes, lost = decoded
+        for name, key in lost:
+            changes[name][key] = lost_value(f"{_variable_of(name)}.{key}")
+        for name, parts in changes.items():
+            if name not in self._objects.known:
+                raise restart_error(_variable_of(name))
+            self._objects.restore(name, parts)
 
     def _known_besides(self, value: object, place: Hashable) -> dict[Hashable, object]:
         imported = {name: one for name, one in self._imported.items() if one is not value}
-        return imported | {name: one for name, one in self._known_objects.items() if name != place}
+        others = {name: one for name, one in self._known_objects.items() if name != place}
+        return imported | self._objects.known | others
 
     @staticmethod
     def _pickle(value: object, known: Mapping[Hashable, object]) -> _Stored:
@@ -254,15 +301,21 @@ class ChangedAttributes:
         return before is not None and before.is_identical(NestedItems(value, before.count + 1))
 
     def restore(self, state: Mapping[tuple[tuple[str, int], str], _Stored]) -> None:
-        """Load the result of ``state``."""
-        lost: list[str] = []
+        """Load the result of ``state``; raises CheckpointError."""
         for (key, name), stored in state.items():
-            value = None if stored is None else attempt(self._decode, stored)
-            if stored is None or isinstance(value, Unknown) or key not in self._owners:
-                lost.append(f"{key[0]}.{name}")
+            if (key, name) == _OBJECTS:
+                self._restore_objects(stored)
                 continue
+            if key not in self._owners:
+                raise restart_error(f"{key[0]}.{name}")
             attributes = attributes_of(self._owners[key])
             current: Any = attributes.get(name)
+            value = Unknown("") if stored is None else attempt(self._decode, stored)
+            if isinstance(value, Unknown):
+                # A hook that a restart repeats may have assigned it again.
+                if current is None or self.has_initial_objects(key, name, current):
+                    attributes[name] = lost_value(name)
+                continue
             if is_lazy_import(current):  # the script has used it, and its module shares the value
                 current = attributes[name] = current.resolve()
             is_reference = any(value is one for one in self._imported.values())
@@ -274,13 +327,10 @@ class ChangedAttributes:
                 set_content(current, value)  # the script may have another reference to it
             else:
                 attributes[name] = value
-        if lost and not self._has_warned:
-            self._has_warned = True
-            print_warning(f"the restart cannot restore {format_names(lost)}")
 
     def _decode(self, stored: Any) -> Any:  # noqa: ANN401
         if is_a(stored, dict) and _PICKLE in stored:
-            known = {**self._imported, **self._known_objects}
+            known = {**self._imported, **self._objects.known, **self._known_objects}
             return unpickle(stored[_PICKLE].numpy(force=True).tobytes(), known)
         return _decode_attribute(stored)
 
@@ -288,6 +338,11 @@ class ChangedAttributes:
         for key, owner in self._owners.items():
             named = attributes_of(owner).items()
             yield from ((key, name, value) for name, value in named if name not in self._ignored)
+
+
+def _variable_of(name: Any) -> str:  # noqa: ANN401
+    """Return the variable in an object's name, which is a place or begins with one."""
+    return str(name[0][1] if len(name) > 2 else name[1])
 
 
 def try_encode(value: object) -> bytes | None:
@@ -399,6 +454,8 @@ def _marked(value: object) -> tuple[NestedItems, list[object]]:
 
 
 def _versions_in(items: NestedItems) -> list[object]:
+    if is_a(items.value, np.ndarray):  # ``ChangedObjects`` restores it in place
+        return []
     return list(map(_version_of, items.of_type(ARRAYS)))
 
 

@@ -7,9 +7,9 @@ among them whose classes are defined beside the script. ``script_variables.py`` 
 import ctypes
 import os
 import sys
-from collections.abc import MutableMapping
+from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import astuple
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any, Final
 
 from greedw_p2p.compute.programs.type_guards import attributes_of
@@ -29,7 +29,7 @@ from greedw_p2p.scripts.script_code.origins import class_names
 
 
 class Variables:
-    """A copy of a namespace as attributes. A restart's warning shows the name of this class."""
+    """A copy of a namespace as attributes. Stored states have the name of this class."""
 
 
 class LoopVariables:
@@ -49,11 +49,15 @@ class LoopVariables:
         directory = os.path.dirname(frame.f_code.co_filename)
         objects = {id(v): v for _, v in named if _is_helper(v, directory)}.values()
         self._others: Final = ScriptVariables(model, covered=[frame, frame.f_globals, *objects])
-        self._changed = ChangedAttributes([*self._copies, *objects], imported=self._others.imported)
+        self._changed = ChangedAttributes(
+            [*self._copies, *objects, SimpleNamespace(model=model)], imported=self._others.imported
+        )
         self._models = SecondModels([*self._copies, *objects], model)
 
-    def state(self, module: Module) -> dict[str, Any]:
-        """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
+    def state(
+        self, module: Module, inputs: Callable[[], Iterable[object]] = list
+    ) -> dict[str, Any]:
+        """Return the changes in their stored form, like ``ScriptVariables.state``."""
         with HISTORIES.comparing_once():
             self._refresh(module)
             changed = self._changed.state()
@@ -69,11 +73,11 @@ class LoopVariables:
             for namespace in self._namespaces()
         ]
         models = self._models.state(lambda: named_tensors(module).values())
-        others = self._others.state(module)
+        others = self._others.state(module, inputs)
         return {"changed": changed, "steps": steps, "models": models, "others": others}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Load the result of ``state``, and warn of the variables that it lacks."""
+        """Load the result of ``state``; raises CheckpointError."""
         self._others.repeat_imports(state.get("others", {}))  # they may change any variable
         before = [dict(vars(copy)) for copy in self._copies]
         self._models.restore(state.get("models", {}))

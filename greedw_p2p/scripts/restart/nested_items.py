@@ -11,6 +11,9 @@ from greedw_p2p.compute.programs.type_guards import DICTS
 SEARCHED_CONTAINERS: Final[Any] = (*DICTS, list, tuple, set, deque)
 SEARCHED_DEPTH: Final = 8
 
+ITEMS_MAX: Final = 100_000
+"""A value with more items before the training is taken for data, and is not watched."""
+
 
 class NestedItems:
     """References to a value and, if it is a container, to everything in it."""

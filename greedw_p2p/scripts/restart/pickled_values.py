@@ -10,21 +10,60 @@ import sys
 from collections.abc import Hashable, Mapping
 from importlib import import_module
 from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
+from greedw_p2p.errors import CheckpointError
 from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
+from greedw_p2p.scripts.inputs.placeholders import is_placeholder, placeholder
 from greedw_p2p.scripts.loaders.plain_values import is_generator
 from greedw_p2p.scripts.objects.contents import is_a
-from greedw_p2p.scripts.script_code.origins import class_names
-from greedw_p2p.scripts.script_code.own_code import is_own_module
+from greedw_p2p.scripts.script_code.origins import class_names, class_of, library_classes
 
-_PACKAGES: Final = sys.stdlib_module_names | {
-    "lightning", "lightning_fabric", "numpy", "pandas", "peft", "pytorch_lightning", "sklearn",
-    "timm", "torch", "torchmetrics", "torchvision", "transformers",
-}  # fmt: skip
-"""Other libraries' objects may stand for connections or windows, which a copy cannot replace."""
+_CONNECTIONS: Final = frozenset({
+    "_queue.SimpleQueue", "_socket.socket", "multiprocessing.Queue", "subprocess.Popen",
+    "threading.Condition", "threading.Thread",
+})  # fmt: skip
+_IRREPLACEABLE: Final = frozenset({
+    *_CONNECTIONS, "_io.BufferedReader", "_io.BufferedWriter", "_io.TextIOWrapper", "_thread.RLock",
+    "_thread.lock", "torch.Optimizer", "weakref.ReferenceType",
+})  # fmt: skip
+_FRAMEWORK_CLASSES: Final = frozenset({"DataLoader", "Dataset", "Logger", "Trainer"})
 
-_REFUSED_CLASSES: Final = frozenset({"DataLoader", "Dataset", "Logger", "Trainer"})
+
+def is_connection(value: object) -> bool:
+    """Return whether an object exchanges data with another thread or process."""
+    return bool(_CONNECTIONS & library_classes(class_of(value)))
+
+
+def is_irreplaceable(value: Any) -> bool:  # noqa: ANN401
+    """Return whether a pickle can have an object only by its name."""
+    if is_a(value, FunctionType):
+        return "<" in value.__qualname__  # it is local, or a lambda
+    is_listed = _IRREPLACEABLE & library_classes(
+        class_of(value)
+    ) or _FRAMEWORK_CLASSES & class_names(value)
+    return bool(is_listed) or type(value) is object or is_placeholder(value)
+
+
+def lost_value(name: str) -> object:
+    """Return the stand-in for a changed value without a stored form, whose use ends the run.
+
+    Most such values are assigned again before their next use, as a file in a ``with`` statement is.
+    """
+
+    def refuse(*_: object, **__: object) -> NoReturn:
+        raise restart_error(name)
+
+    return placeholder(refuse)
+
+
+def restart_error(name: str) -> CheckpointError:
+    """Return the error for a variable that a restart lacks."""
+    return CheckpointError(
+        f"the script cannot be restarted, because it needs {name}, whose value could not be saved",
+        hint="keep that state in values that pickle can store, such as numbers and copies of "
+        "tensors, and start a new run. greedw export still writes the job's weights",
+    )
 
 
 def try_pickle(value: object, known: Mapping[Hashable, object]) -> bytes | None:
@@ -52,10 +91,7 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, obj: object) -> Any:  # noqa: ANN401
         if type(obj) is ModuleType and sys.modules.get(obj.__name__) is obj:
             return import_module, (obj.__name__,)
-        module = type(obj).__module__
-        is_listed = is_own_module(module) or module.partition(".")[0] in _PACKAGES
-        is_refused = type(obj) is object or not is_listed or _REFUSED_CLASSES & class_names(obj)
-        if is_refused and not is_a(obj, (type, FunctionType)):
+        if is_irreplaceable(obj):
             raise pickle.PicklingError(f"a copy cannot replace a {type(obj).__name__}")
         return NotImplemented
 

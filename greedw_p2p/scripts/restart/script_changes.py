@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final
 
-from greedw_p2p.compute.program_errors import ProgramError, format_names
-from greedw_p2p.compute.programs.host import print_warning
+from greedw_p2p.compute.program_errors import ProgramError
+from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
 from greedw_p2p.scripts.inputs.class_code import assigned_attributes
 from greedw_p2p.scripts.inputs.input_records import (
     DATA_ROOT,
@@ -40,6 +40,7 @@ from greedw_p2p.scripts.recipes.optimization import Optimization, Scheduler, gro
 from greedw_p2p.scripts.recipes.recipe import Recipe
 from greedw_p2p.scripts.recipes.scheduler_variables import SchedulerVariables, scheduler_roots
 from greedw_p2p.scripts.restart.histories import HISTORIES, KeyPath, with_starts
+from greedw_p2p.scripts.restart.pickled_values import lost_value, restart_error
 from greedw_p2p.scripts.restart.worker_copies import WorkerCopies
 from greedw_p2p.scripts.script_code.origins import class_of
 from greedw_p2p.scripts.script_code.own_code import is_own_module
@@ -246,7 +247,8 @@ def apply_changes(recipe: Recipe, encoded: bytes, histories: EditHistories | Non
     """Apply the result of ``ScriptChanges.encode``, which is as trusted as the script's source.
 
     Raises:
-        ProgramError: this process lacks a changed object.
+        ProgramError: this process lacks a changed object that a step reads.
+        CheckpointError: a restart lacks another one.
     """
     edits, orders, flags, groups = pickle.loads(encoded)  # noqa: S301
     recipe.initialize()  # the changes start from an initialized model
@@ -277,7 +279,6 @@ def _assignments_of(
 ) -> list[tuple[object, object, object]]:
     """Return the arguments of ``assign``. All paths are those from before the changes."""
     assignments: list[tuple[object, object, object]] = []
-    lost: list[str] = []
     for number, (path, key, is_required, value) in enumerate(edits):
         name = name_of((*path, key))
         try:
@@ -288,8 +289,9 @@ def _assignments_of(
                 raise ProgramError(
                     f"the script's change of {name} cannot be repeated: {error!r}"
                 ) from error
-            if path[0] == MODEL_ROOT:
-                lost.append(name)
-    if lost and not os.environ.get("GREEDW_MEMBER"):  # no step uses these values
-        print_warning(f"the restart cannot restore {format_names(lost)}")
+            if path[0] != MODEL_ROOT or os.environ.get("GREEDW_MEMBER"):  # no step uses the value
+                continue
+            if key is MISSING or isinstance(holder := attempt(resolve, roots, path), Unknown):
+                raise restart_error(name) from error
+            assignments.append((holder, key, lost_value(name)))
     return assignments

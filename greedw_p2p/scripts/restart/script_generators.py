@@ -8,13 +8,12 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from greedw_p2p.compute.program_errors import format_names
-from greedw_p2p.compute.programs.host import print_warning
 from greedw_p2p.scripts.inputs.input_records import Path, name_of, resolve
 from greedw_p2p.scripts.inputs.input_search import InputSearch
 from greedw_p2p.scripts.loaders.plain_values import decode, encode, is_generator
 from greedw_p2p.scripts.objects.contents import parts_of, set_part
 from greedw_p2p.scripts.restart.late_imports import import_again
+from greedw_p2p.scripts.restart.pickled_values import restart_error
 from greedw_p2p.scripts.script_code.own_code import own_modules
 
 GENERATORS: Final = "script-generators"
@@ -49,9 +48,8 @@ def create_generators(search: InputSearch, states: Iterable[tuple[Path, bytes]])
 
 
 def restore_generators(search: InputSearch, states: Iterable[tuple[Path, bytes]]) -> None:
-    """Load the result of ``own_generator_states``."""
+    """Load the result of ``own_generator_states``; raises CheckpointError."""
     roots = search.roots()
-    lost: list[str] = []
     for path, state in states:
         if path[0] not in roots and path[0] not in sys.modules:
             import_again(path[0])
@@ -60,7 +58,5 @@ def restore_generators(search: InputSearch, states: Iterable[tuple[Path, bytes]]
             current = parts_of(holder).get(path[-1])
             if (generator := decode(state, current)) is not current:
                 set_part(holder, path[-1], generator)
-        except (LookupError, ValueError, RuntimeError):  # its holder or its kind has changed
-            lost.append(name_of(path))
-    if lost:
-        print_warning(f"the restart cannot restore {format_names(lost)}")
+        except (LookupError, ValueError, RuntimeError) as error:  # its holder or kind has changed
+            raise restart_error(name_of(path)) from error

@@ -28,8 +28,6 @@ from types import (
 )
 from typing import Any, Final, NamedTuple
 
-from greedw_p2p.compute.program_errors import format_names
-from greedw_p2p.compute.programs.host import print_warning
 from greedw_p2p.compute.programs.type_guards import DICTS, attributes_of, mapping_behind
 from greedw_p2p.compute.pytorch.tensors import Module, torch
 from greedw_p2p.limits import MIB
@@ -51,16 +49,14 @@ from greedw_p2p.scripts.recipes.recipe import named_tensors
 from greedw_p2p.scripts.restart.checkpoint import ChangedAttributes
 from greedw_p2p.scripts.restart.histories import HISTORIES
 from greedw_p2p.scripts.restart.late_imports import import_again, watch_imports
-from greedw_p2p.scripts.restart.nested_items import NestedItems
+from greedw_p2p.scripts.restart.nested_items import ITEMS_MAX, NestedItems
+from greedw_p2p.scripts.restart.pickled_values import restart_error
 from greedw_p2p.scripts.restart.second_models import SecondModels
 from greedw_p2p.scripts.script_code.origins import call_stack, class_of, module_name
 from greedw_p2p.scripts.script_code.own_code import is_own_module, own_modules
 
-_ITEMS_MAX: Final = 100_000
-"""A container with more items before the training is taken for data, and is not watched."""
-
 OPAQUE: Final = object()
-"""Stands for a value that a copy cannot replace, so that a restart names its variable."""
+"""Stands for a value that a copy cannot replace, which is therefore not stored."""
 
 _SEARCHED_ITEMS_MAX: Final = 32
 _HOLDERS_MAX: Final = 5_000
@@ -72,7 +68,7 @@ _NEUTRAL_MODULES: Final = frozenset({"abc", "builtins", "typing"})
 
 
 class Script:
-    """A copy of all variables as attributes. A restart's warning shows the name of this class."""
+    """A copy of all variables as attributes. Stored states have the name of this class."""
 
 
 _COPY_KEY: Final = Script.__name__, 0
@@ -121,14 +117,22 @@ class ScriptVariables:
         self.import_hook: Final = watch_imports(self._add_modules)
         """Needed only as long as a state may be saved."""
 
-    def state(self, module: Module) -> dict[str, Any]:
-        """Return the changes in their stored form. ``module`` has all tensors of a job's state."""
+    def state(
+        self, module: Module, inputs: Callable[[], Iterable[object]] = list
+    ) -> dict[str, Any]:
+        """Return the changes in their stored form.
+
+        ``module`` has all tensors of a job's state, and ``inputs`` returns what a step reads.
+        """
         with HISTORIES.comparing_once():
             opaque = self._refresh(module)
             changed = self._changed.state()
-        for name, value in opaque.items():  # only a step shows which tensors a job's state has
-            if self._changed.has_initial_objects(_COPY_KEY, name, value):
-                changed.pop((_COPY_KEY, name), None)
+        # Only a step shows which tensors a job's state has, and which caches it fills itself.
+        lost = {name: one for name, one in opaque.items() if (_COPY_KEY, name) in changed}
+        of_steps = set(map(id, inputs() if lost else ()))
+        for name, value in lost.items():
+            if id(value) in of_steps or self._changed.has_initial_objects(_COPY_KEY, name, value):
+                del changed[_COPY_KEY, name]
         models = self._models.state(lambda: named_tensors(module).values())
         return {"changed": changed, "models": models, "modules": dict(self._modules)}
 
@@ -139,23 +143,19 @@ class ScriptVariables:
                 self._add_modules([name], generators)
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Load the result of ``state``, and warn of the variables that it lacks."""
+        """Load the result of ``state``; raises CheckpointError."""
         self.repeat_imports(state)
         self._refresh()
         before = dict(vars(self._copy))
         self._models.restore(state["models"])
         self._changed.restore(state["changed"])
-        lost: list[str] = []
         for name, value in vars(self._copy).items():
             path, _, variable = name.rpartition(".")
             if value is before.get(name, OPAQUE):
                 continue
-            if path in self._holders:
-                self._holders[path].write(variable, value)
-            else:
-                lost.append(name)
-        if lost:
-            print_warning(f"the restart cannot restore {format_names(lost)}")
+            if path not in self._holders:
+                raise restart_error(name)
+            self._holders[path].write(variable, value)
 
     def _add_modules(self, names: Iterable[str], generators: bytes = b"") -> None:
         """Record the variables of further modules. A step may be running, so read no others."""
@@ -203,7 +203,7 @@ class ScriptVariables:
 
 def is_large(value: object) -> bool:
     """Return whether a value has so many items that it is taken for data."""
-    return NestedItems(value, _ITEMS_MAX + 1).count > _ITEMS_MAX
+    return NestedItems(value, ITEMS_MAX + 1).count > ITEMS_MAX
 
 
 def _is_mutable(value: object) -> bool:

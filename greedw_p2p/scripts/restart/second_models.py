@@ -3,11 +3,10 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from greedw_p2p.compute.program_errors import format_names
-from greedw_p2p.compute.programs.host import print_warning
 from greedw_p2p.compute.programs.type_guards import attributes_of
 from greedw_p2p.compute.pytorch.tensors import Module, Tensor, torch
-from greedw_p2p.scripts.objects.contents import digest_of, is_a, is_dense, version_of
+from greedw_p2p.scripts.objects.contents import digest_of, is_a, is_dense, set_content, version_of
+from greedw_p2p.scripts.restart.pickled_values import restart_error
 from greedw_p2p.scripts.script_code.origins import class_names
 
 _SAMPLED_ELEMENTS: Final = 64
@@ -46,16 +45,12 @@ class SecondModels:
         return {name: one.detach() for name, one in changed.items() if id(one) not in excluded}
 
     def restore(self, state: Mapping[str, Tensor]) -> None:
-        """Load the result of ``state``, and warn of the tensors that the set-up has not created."""
+        """Load the result of ``state``; raises CheckpointError."""
         targets = dict(self._tensors())
-        lost: list[str] = []
         for name, values in state.items():
-            if name in targets and targets[name].shape == values.shape:
-                targets[name].detach().copy_(values)
-            else:
-                lost.append(name)
-        if lost:
-            print_warning(f"the restart cannot restore {format_names(lost)}")
+            if name not in targets:
+                raise restart_error(name)
+            set_content(targets[name], values)
 
     def _tensors(self) -> Iterator[tuple[str, Tensor]]:
         seen = {id(one) for _, one in _named(self._model)} if self._modules else set[int]()

@@ -89,7 +89,7 @@ class RemoteTraining:
         self._hooks: Final = ExitStack()
         self._saving: Final = SavingTime()
         self._unsaved_step: int | None = None
-        """The newest kept step whose restart checkpoint was omitted to save time."""
+        """The newest kept step whose restart checkpoint has failed, or was omitted to save time."""
 
         self._reported: Final = set[object]()
         self.is_skipped = False
@@ -314,6 +314,7 @@ class RemoteTraining:
             checkpoint.write({**parts(), **unused_parts(self._recipe, self._starts.changes)})
         except (OSError, CheckpointError) as error:
             shutil.rmtree(path, ignore_errors=True)
+            self._unsaved_step = self.step
             if self._is_new(type(error)):
                 print_warning(
                     f"{path} cannot be written, so the job's earlier states stay on disk: {error}"

@@ -151,7 +151,7 @@ def assert_restarts_change_nothing(tmp_path, capsys, script):
 
     assert {point.step for point in whole.points} - {0} == whole.loaded
     assert Job(tmp_path, kills).run(script) == expected
-    assert "cannot restore" not in capsys.readouterr().err
+    assert "cannot be" not in capsys.readouterr().err
 
 
 def lightning_script(patience=9, **options):
@@ -371,6 +371,42 @@ def test_restarted_loop_keeps_the_state_of_a_scheduler_that_it_steps_itself(tmp_
     assert_restarts_change_nothing(tmp_path, capsys, script)
 
 
+def test_restarted_loop_keeps_a_table_and_assigns_its_files_again(tmp_path, capsys):
+    pandas = pytest.importorskip("pandas", reason="pip install pandas")
+
+    def script(session, patch, _out):
+        patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
+        model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        table = pandas.DataFrame(columns=["step", "loss"])
+        for step in greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=7):
+            if step.ends_epoch:
+                table.loc[len(table)] = step.number, step.loss
+                saved = {"weights": model.state_dict()}
+                with (tmp_path / "last.pt").open("wb") as file:
+                    torch.save(saved, file)
+        return table.to_dict()
+
+    assert_restarts_change_nothing(tmp_path, capsys, script)
+
+
+def test_step_whose_variables_cannot_be_written_is_no_resume_point(tmp_path, monkeypatch, capsys):
+    def write(*_):
+        raise OSError("injected")
+
+    def script(session, patch, _out):
+        patch.setattr(scripts("frameworks.plain_loop"), "SESSIONS", [session])
+        model, loader = torch.nn.Linear(1, 1), torch.utils.data.DataLoader(torch.ones(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        steps = greedw.train(model, loader, optimizer, lambda m, b: m(b).sum(), epochs=3)
+        return [step.number for step in steps]
+
+    monkeypatch.setattr(scripts("restart.checkpoint").RestartCheckpoint, "write", write)
+
+    assert Job(tmp_path, [4]).run(script)[0] == [1, 2, 3, 4, 5, 6]
+    assert "injected" in capsys.readouterr().err
+
+
 TRACKER = """
 best = 99.0
 
@@ -521,7 +557,7 @@ def test_restarted_script_keeps_its_best_score_in_any_variable(tmp_path, capsys,
 
     assert expected[0][0] == BEST_STEP
     assert Job(tmp_path, [3, 7, 9, 13, 15, "end"]).run(keeping_best) == expected
-    assert "cannot restore" not in capsys.readouterr().err
+    assert "cannot be" not in capsys.readouterr().err
 
 
 def test_script_keeps_its_best_score_beside_a_full_checkpoint(tmp_path, capsys, keeping_best):

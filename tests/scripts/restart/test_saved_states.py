@@ -69,7 +69,7 @@ def test_state_has_a_large_frozen_tensor_once_it_has_changed(tmp_path, name):
     assert getattr(restarted.model, name)[-1] == 2
 
 
-def test_checkpoint_beside_a_job_has_the_parts_that_no_step_uses(tmp_path, capsys):
+def test_checkpoint_beside_a_job_has_the_parts_that_no_step_uses(tmp_path):
     recipe, changes = set_up()
     assert not own_states.unused_parts(recipe, changes)
     train(recipe)
@@ -82,7 +82,8 @@ def test_checkpoint_beside_a_job_has_the_parts_that_no_step_uses(tmp_path, capsy
 
     assert restarted.model.average.bias == recipe.model.average.bias
     assert restarted.model.net.bias != recipe.model.net.bias
-    assert "cannot restore average.lock of the model" in capsys.readouterr().err
+    with pytest.raises(CheckpointError, match=r"it needs average\.lock of the model"):
+        restarted.model.average.lock.acquire()
 
 
 def test_only_the_changed_tensors_of_a_second_model_are_saved():
