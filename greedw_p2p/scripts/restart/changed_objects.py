@@ -7,6 +7,7 @@ An attribute is not compared if it is data, or a connection that the set-up open
 training's start it has very many items, leads to a thread or a socket, or has no pickle.
 """
 
+import io
 import pickle
 import sys
 from collections.abc import Container, Hashable, Mapping
@@ -137,7 +138,7 @@ class _DigestPickler(pickle.Pickler):
             if self._is_first and _is_data(obj):
                 raise pickle.PicklingError("the value is data")
             return digest_of(obj)
-        if is_irreplaceable(obj):
+        if is_irreplaceable(obj) or is_a(obj, io.IOBase):
             self.has_connection |= is_connection(obj)
             self.irreplaceable.append(obj)
             return id(obj)

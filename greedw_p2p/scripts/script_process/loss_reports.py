@@ -162,7 +162,7 @@ def trackers_of(search: InputSearch) -> Iterator[str]:
             if _LOGGER_USES & (search.names.attributes | search.names.methods):
                 yield "Lightning's logger"
         elif name.partition(".")[0] not in _LIKE_PRINT and variables & effects():
-            yield name
+            yield name.partition("._")[0]
 
 
 def _loss_functions(search: InputSearch) -> dict[CodeType, str]:
@@ -198,6 +198,6 @@ def _refusal(recipe: Recipe, action: str) -> ProgramError:
     recipe.dry_run_obstacles.append(f"that needs a further call of the loss, which {action}")
     return ProgramError(
         f"the loss {action}, which would lack the steps of the other machines",
-        hint="return the value from the loss function, or pass it to Lightning's self.log. Then "
-        "write it in a callback or in the loop's body",
+        hint="it stays on one machine until you return the value from the loss function, or pass "
+        "it to Lightning's self.log. Then write it in a callback or in the loop's body",
     )
