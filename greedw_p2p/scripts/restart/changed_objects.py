@@ -4,7 +4,7 @@ Each attribute of such an object is compared by the digest of its pickle. A rest
 attributes of the object that its set-up has created, so all references to that object stay valid.
 
 An attribute is not compared if it is data, or a connection that the set-up opens again: if at the
-training's start it has very many items, leads to a thread or a socket, or has no pickle.
+training's start it has very many items or no pickle, or if it leads to a thread or a socket.
 """
 
 import io
