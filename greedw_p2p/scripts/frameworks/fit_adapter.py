@@ -45,6 +45,7 @@ from greedw_p2p.scripts.objects.side_effects import assigned, followed_by
 from greedw_p2p.scripts.recipes.loss_scale import LossScale
 from greedw_p2p.scripts.recipes.optimization import PeriodicScheduler, repeatable_schedulers
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Recipe
+from greedw_p2p.scripts.recipes.step_values import LATE_VALUE, BatchValues
 from greedw_p2p.scripts.script_code.origins import class_names
 from greedw_p2p.scripts.script_process.divergence import OTHER_COUNTERS
 from greedw_p2p.scripts.script_process.remote_training import RemoteTraining
@@ -432,7 +433,9 @@ class _FitAdapter:
             getattr(trainer, n) != counters[n] for n in self._read_counters
         ):
             remote_training.diverge(OTHER_COUNTERS)
-        if total is not None and (name := self._values.missing_monitor(remote_training.values())):
+        elif total is not None and BatchValues(remote_training.values(), 0).has_unexpected:
+            remote_training.diverge(LATE_VALUE)
+        elif total is not None and (name := self._values.missing_monitor(remote_training.values())):
             remote_training.diverge(f"logged the monitored value {name} in only some batches")
         if total is None or not remote_training.is_following:
             with remote_training.computing():
