@@ -59,10 +59,13 @@ def loss_of(model, batch):
     if EVENTS:
         work(0.1 * len(tokens))  # equal speeds give each member a share
     hidden = model[2](model[1](model[0](tokens)))
-    if hidden.requires_grad and LONG_TOKEN in tokens[:, 0].tolist():
+    with torch._C.DisableTorchFunction():  # this stands for a longer text, not for a read
+        first_tokens = tokens[:, 0].tolist()
+    if hidden.requires_grad and LONG_TOKEN in first_tokens:
         report("long")
-        hidden = hidden + 0 * hidden[0, 0, 0].expand(3 * MIB)[0]  # the view's gradient has 12 MiB
-    if FINAL_TOKEN in tokens[:, 0].tolist():
+        wide = hidden[:, :1, :1].expand(-1, -1, 3 * MIB // len(hidden))
+        hidden = hidden + 0 * wide[..., :1]  # the view's gradient has 12 MiB
+    if FINAL_TOKEN in first_tokens:
         report("final")
     return nn.functional.cross_entropy(model[3](hidden).flatten(0, 1), tokens.flatten())
 
