@@ -149,7 +149,7 @@ class EdgeParser:
         if self._weighted:
             weights = _weights(list(map(group["weight"], edges)), self._weight_layout)
             is_invalid |= weights <= 0
-        others = list(filter(None, map(group["other"], rows)))
+        others: list[bytes] = [one for one in map(group["other"], rows) if one]
         invalid = set(filterfalse(self._comment.match, others))
         if invalid or is_invalid.any():
             is_invalid_row = np.array([group["other"](row) in invalid for row in rows])

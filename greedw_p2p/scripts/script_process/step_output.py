@@ -14,6 +14,7 @@ import io
 import os
 import sys
 from collections.abc import Callable, Generator, Iterator
+from collections.abc import Set as AbstractSet
 from contextlib import contextmanager
 from functools import partial
 from types import BuiltinFunctionType, CellType, FunctionType, MethodType, ModuleType
@@ -84,7 +85,7 @@ def possible_tracker(search: InputSearch) -> str:
     return next((name for name, _ in possible_trackers(search)), "")
 
 
-def possible_trackers(search: InputSearch) -> Iterator[tuple[str, set[object]]]:
+def possible_trackers(search: InputSearch) -> Iterator[tuple[str, AbstractSet[object]]]:
     """Yield all candidates of ``possible_tracker``, each with the names that code has for it."""
     inputs, names = search.inputs(), search.names
     for modules in names.imports.values():

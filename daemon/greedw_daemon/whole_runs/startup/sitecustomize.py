@@ -62,9 +62,12 @@ def _with_change_time(status: os.stat_result, path: Any, dir_fd: int | None = No
     if status.st_ctime_ns > _copied_ns or status.st_ctime_ns == status.st_mtime_ns:
         return status
     descriptor = path if isinstance(path, int) else dir_fd
+    relative: Any = path
     try:
-        name = (
-            os.path.abspath(path) if descriptor is None else posix.readlink(f"/dev/fd/{descriptor}")
+        name: str | bytes = (
+            os.path.abspath(relative)
+            if descriptor is None
+            else posix.readlink(f"/dev/fd/{descriptor}")
         )
     except OSError:  # the working directory is gone
         return status
@@ -124,7 +127,8 @@ class _Entries:
 
 
 def _listdir(path: Any = None) -> object:  # noqa: ANN401
-    names = posix.listdir(path)
+    listdir: Any = posix.listdir
+    names: list[Any] = listdir(path)
     return _ordered(names, path) or names
 
 

@@ -87,7 +87,7 @@ class Totals:
             return varying[0].total
         for scaled, factor in (varying, varying[::-1]):
             count = factor.origin.number
-            if scaled.total and count and scaled.total.divisors == {count}:
+            if scaled.total and count and [*scaled.total.divisors] == [count]:
                 self.canceled_counts.add(count)
                 return scaled.total._replace(divisors=frozenset({None}))
         return None
@@ -104,7 +104,7 @@ class Totals:
             numbers = () if torch.is_tensor(other) else self.read_counts
             if (count := next((one for one in numbers if one.value == other), None)) is None:
                 return total
-        is_undivided = dividend.samples.size == 1 and total.divisors == {None}
+        is_undivided = dividend.samples.size == 1 and [*total.divisors] == [None]
         return total._replace(divisors=frozenset({count})) if count and is_undivided else None
 
 
