@@ -26,6 +26,7 @@ UNRELATED = {
         "_collections_abc", "_frozen_importlib", "_getframe", "_make", "_replace", "_typeshed",
         "_thread", "_obj", "_wrapper", "_abc_", "_NormalAccessor", "_iterate_directories",
         "_select_from", "_samefile", "_stat", "_current_frames", "_bootstrap", "_csv",
+        "_io", "_queue", "_socket",
     },
     "numba": {"_cache", "_load_data", "_rebuild", "_reduce"},
     "typer": {"_custom_shell_complete", "_usage_display_name"},
@@ -44,6 +45,9 @@ UNRELATED = {
     },
     "names without which a harmless read only keeps a script's own padding": {
         "_tensor", "_update_causal_mask",
+    },
+    "names without which a trace only takes longer, or a script stays alone": {
+        "_device", "_should_skip_dynamo",
     },
     "greedw": {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",
