@@ -46,8 +46,8 @@ UNRELATED = {
     "names without which a harmless read only keeps a script's own padding": {
         "_tensor", "_update_causal_mask",
     },
-    "names without which a trace only takes longer, or a script stays alone": {
-        "_device", "_should_skip_dynamo",
+    "names without which a trace only takes longer": {
+        "_should_skip_dynamo",
     },
     "greedw": {
         "_GREEDW_EXECUTION", "_GREEDW_HOOK", "_Group", "_TOKEN", "_draw", "_own_modules",

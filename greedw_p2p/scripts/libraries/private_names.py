@@ -289,7 +289,7 @@ def _distributed_rows() -> Iterator[PrivateName]:
     yield from _rows(torch, _RANKS, f"{c10d}._set_pg_timeout", before="2.14")
     yield from _rows(torch, _RANKS, f"{c10d}._FR_SELF_RECORDING_BACKENDS", since="2.16")
     yield from _rows(_package("torch"), _RANKS, "_dynamo", "_inductor.config")
-    yield from _rows(_package("torch.utils"), _RANKS, "_device")
+    yield from _rows(_package("torch.utils"), _BOTH, "_device")
     yield from _rows(_module("torch.utils._device"), _RANKS, "_device_constructors")
     yield from _rows(
         torch, _RANKS, "jit._builtins._register_builtin",
