@@ -12,6 +12,7 @@ from importlib import import_module
 from types import FunctionType, ModuleType
 from typing import Any, Final, NoReturn
 
+from greedw_p2p.compute.shipping.file_access import GREEDW_MODULES
 from greedw_p2p.errors import CheckpointError
 from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
 from greedw_p2p.scripts.inputs.placeholders import is_placeholder, placeholder
@@ -39,10 +40,10 @@ def is_irreplaceable(value: Any) -> bool:  # noqa: ANN401
     """Return whether a pickle can have an object only by its name."""
     if is_a(value, FunctionType):
         return "<" in value.__qualname__  # it is local, or a lambda
-    is_listed = _IRREPLACEABLE & library_classes(
-        class_of(value)
-    ) or _FRAMEWORK_CLASSES & class_names(value)
-    return bool(is_listed) or type(value) is object or is_placeholder(value)
+    kind = class_of(value)
+    is_listed = _IRREPLACEABLE & library_classes(kind) or _FRAMEWORK_CLASSES & class_names(value)
+    is_of_greedw = str(kind.__module__).partition(".")[0] in GREEDW_MODULES
+    return bool(is_listed) or is_of_greedw or type(value) is object or is_placeholder(value)
 
 
 def lost_value(name: str) -> object:
