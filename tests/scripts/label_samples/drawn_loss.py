@@ -38,7 +38,10 @@ def draw_case(seed):
     parts = None
     if seed >= FIRST_COMPOSED_SEED:
         kind, batch = "composed", draw.choice((1, 3, 4, 4, 8, 8))
-        parts = composed_loss.draw_parts(draw, seed - FIRST_COMPOSED_SEED)
+        number = seed - FIRST_COMPOSED_SEED
+        parts = composed_loss.draw_parts(draw, number)
+        if batch == 1 and number % 2 and number < 2 * len(composed_loss.COUPLINGS):
+            batch = 4  # each coupling meets a batch that could be split
     accumulate = draw.choice([n for n in (1, 2, 4, 8) if 4 <= n * batch <= 16])
     return SimpleNamespace(
         seed=seed,
