@@ -52,7 +52,7 @@ def draw_case(seed):
         samples=draw.randrange(70, 110),
         first_rare=draw.choice((48, 64) if parts else (0, 40, 48, 64)),
         collation=draw.choice(("right", "right", "right", "multiple", "sorted")),
-        has_equal_start=draw.random() < 0.08,
+        has_equal_start=draw.random() < 0.08 and not parts,
     )
 
 
