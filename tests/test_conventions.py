@@ -37,6 +37,8 @@ EXECUTES_DATA = re.compile(
 KNOWN_EXECUTION = {
     ("batch_memory.py", "imports multiprocessing.reduction.ForkingPickler"),
     ("cells.py", "calls compile"),
+    ("changed_objects.py", "imports pickle"),
+    ("changed_objects.py", "uses pickle.Pickler"),
     ("contents.py", "imports pickle"),
     ("contents.py", "uses pickle.Pickler"),
     ("launch_commands.py", "imports yaml.YAMLError"),
@@ -81,7 +83,7 @@ UNREGISTERED = {
         ("parameter_gradients.py", "setattr"), ("saving.py", "setattr"),
         ("python_variables.py", "setattr"), ("variables.py", "setattr"),
         ("tensor_undo.py", "setattr"), ("tensors.py", "setattr"), ("trainer_values.py", "setattr"),
-        ("script_variables.py", "setattr"), ("compiled.py", "setattr"),
+        ("script_variables.py", "setattr"),
     },
     "a hook that runs without greedw": {
         ("greedw_use_log.py", "setattr"), ("sitecustomize.py", "setattr"),

@@ -10,7 +10,6 @@ import msgspec
 
 from greedw_p2p.compute.analysis import fingerprint, plain_values, regrouping, sample_scan
 from greedw_p2p.compute.analysis.job_checks import program_info, sample_readers
-from greedw_p2p.compute.analysis.random_branches import finding_random_branches
 from greedw_p2p.compute.analysis.regrouping import RegroupingAnalysis
 from greedw_p2p.compute.analysis.splitting import analyze_splitting, with_default_obstacle
 from greedw_p2p.compute.jobs.job import DataSetInfo
@@ -38,6 +37,7 @@ from greedw_p2p.compute.programs.observations import (
     TracedBatch,
 )
 from greedw_p2p.compute.programs.program import DRY_RUN_SAMPLES, Batch, Program, samples_at
+from greedw_p2p.compute.programs.value_uses import finding_random_branches
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
     BATCH_NORM_OBSTACLE,

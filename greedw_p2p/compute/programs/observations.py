@@ -38,7 +38,7 @@ class LossCall:
     term: Hashable | None = None
 
 
-class Evidence(NamedTuple):
+class TraceEvidence(NamedTuple):
     """A place in a loss at which a trace may be inconclusive.
 
     A mask that selects under two samples, for example, cannot show whether their rows stay apart.
@@ -66,7 +66,7 @@ class LossStructure:
         self.sizes: Final[dict[Hashable, set[frozenset[Hashable]]]] = {}
         """For each place that branches on sizes, those of each call (``padding_trace.py``)."""
 
-    def add(self, obstacle: str, evidence: Collection[Evidence]) -> None:
+    def add(self, obstacle: str, evidence: Collection[TraceEvidence]) -> None:
         """Add the result of a trace. Its ``obstacle`` counts only if it is conclusive."""
         is_conclusive = all(one.is_conclusive for one in evidence)
         for place in ("in any pass", *sorted(one.place for one in evidence)):

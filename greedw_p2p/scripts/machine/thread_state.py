@@ -19,7 +19,7 @@ from greedw_p2p.compute.pytorch.tensors import private_torch, torch
 _DEVICE_TYPES: Final = ("cpu", "cuda", "mps", "xpu", "privateuseone")
 
 
-class ThreadSettings:
+class ThreadDefaults:
     """The calling thread's default device and context variables, such as the compiler's configs."""
 
     def __init__(self) -> None:

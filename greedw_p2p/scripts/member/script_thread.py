@@ -26,7 +26,7 @@ from greedw_p2p.scripts.libraries.library_checks import LibraryCheck
 from greedw_p2p.scripts.libraries.private_names import RunKind
 from greedw_p2p.scripts.loaders.reading import disable_loader_workers
 from greedw_p2p.scripts.machine.debugging import MEMBER_VARIABLES, disable_interaction
-from greedw_p2p.scripts.machine.thread_state import ThreadSettings
+from greedw_p2p.scripts.machine.thread_state import ThreadDefaults
 from greedw_p2p.scripts.recipes.recipe import Recipe
 from greedw_p2p.scripts.recipes.recipe_summary import (
     ScriptLaunch,
@@ -38,7 +38,7 @@ from greedw_p2p.scripts.session import ScriptSession
 class ScriptThread:
     """The thread that runs a script. It never runs at the same time as its caller."""
 
-    _settings: ThreadSettings
+    _settings: ThreadDefaults
 
     def __init__(self, launch: ScriptLaunch, directory: Path) -> None:
         self._launch, self._directory = launch, directory
@@ -102,7 +102,7 @@ class ScriptThread:
     def _begin(self, recipe: Recipe) -> None:
         recipe.orders.adopt(self._launch.order)
         recipe.discover()
-        self._seed_batch, self._settings = recipe.seed, ThreadSettings()
+        self._seed_batch, self._settings = recipe.seed, ThreadDefaults()
         self._events.put(recipe)
         self._may_continue.wait()
 

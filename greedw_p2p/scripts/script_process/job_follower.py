@@ -34,7 +34,7 @@ from greedw_p2p.scripts.inputs.earlier_files import reading_earlier_files
 from greedw_p2p.scripts.inputs.input_records import InputChange, Path, undone
 from greedw_p2p.scripts.inputs.step_files import describe_files
 from greedw_p2p.scripts.loaders.loader_layers import base_of
-from greedw_p2p.scripts.machine.thread_state import ThreadSettings
+from greedw_p2p.scripts.machine.thread_state import ThreadDefaults
 from greedw_p2p.scripts.objects.contents import digest_of
 from greedw_p2p.scripts.objects.side_effects import assigned, seeded
 from greedw_p2p.scripts.recipes.checked_outcome import compute_outcome
@@ -105,7 +105,7 @@ class JobFollower:
         self._on_use: Final = on_use
         self._abort: Final = abort
         self._needs_job: Final = needs_job
-        self._thread_settings: Final = ThreadSettings()
+        self._thread_settings: Final = ThreadDefaults()
         self.first_step: Final = max(recipe.settings.first_step, settings.first_step)
         self._probed_step = self.first_step
         self._verified_step = self.first_step

@@ -27,7 +27,7 @@ from greedw_p2p.compute.pytorch.tensors import Tensor, TensorSlot, torch
 from greedw_p2p.scripts.guards.step_guards import InputGuard
 from greedw_p2p.scripts.inputs.input_records import MODEL_ROOT, InputChange, assign, undone
 from greedw_p2p.scripts.machine.debugging import without_breakpoints
-from greedw_p2p.scripts.machine.thread_state import ThreadSettings
+from greedw_p2p.scripts.machine.thread_state import ThreadDefaults
 from greedw_p2p.scripts.objects.contents import MISSING, is_a, is_dense, memory_of
 from greedw_p2p.scripts.objects.side_effects import saved_generators, set_items
 from greedw_p2p.scripts.recipes.parameter_gradients import gradient_hooks
@@ -123,7 +123,7 @@ class SharedObjects:
         self.damage: Final[list[str]] = []
         """The names of the inputs that the worker has changed for good."""
 
-        self.thread_settings: Final = ThreadSettings()
+        self.thread_settings: Final = ThreadDefaults()
         self._generators: Final = [recipe.generators.with_unseeded()]
         self._turn = ExitStack()
         self._modules: Final = list(recipe.module.modules())

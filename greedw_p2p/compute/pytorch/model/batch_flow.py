@@ -1,4 +1,4 @@
-"""Follows a batch through PyTorch's operators, and finds the ``Origin`` of each tensor.
+"""Follows a batch through PyTorch's operators, and finds the ``BatchOrigin`` of each tensor.
 
 An element is independent of the batch, belongs to one sample, or depends on several. The last kind
 is allowed only as a sum (``totals.py``). Any other is an *obstacle*, which all later results
@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from torch.utils.weak import WeakIdKeyDictionary
 
-from greedw_p2p.compute.programs.observations import Evidence
+from greedw_p2p.compute.programs.observations import TraceEvidence
 from greedw_p2p.compute.programs.type_guards import is_list_or_tuple
 from greedw_p2p.compute.pytorch.model import sample_maps
 from greedw_p2p.compute.pytorch.model.callers import Callers, tensors_in
@@ -31,7 +31,13 @@ from greedw_p2p.compute.pytorch.model.operator_rules import (
     reads_indices,
     result_map,
 )
-from greedw_p2p.compute.pytorch.model.origins import INDEPENDENT, Content, Count, Operand, Origin
+from greedw_p2p.compute.pytorch.model.origins import (
+    INDEPENDENT,
+    BatchOrigin,
+    Count,
+    MappedTensor,
+    ValueKind,
+)
 from greedw_p2p.compute.pytorch.model.sample_maps import CONSTANT, SEVERAL, SampleMap
 from greedw_p2p.compute.pytorch.model.totals import COPIES, Totals, sum_of
 from greedw_p2p.compute.pytorch.tensors import Tensor, private_torch, torch
@@ -53,9 +59,9 @@ class BatchFlow:
     def __init__(self, callers: Callers, samples: int) -> None:
         self._callers: Final = callers
         self._samples: Final = samples
-        self._origins: Final = WeakKeyDictionary[object, Origin]()
+        self._origins: Final = WeakKeyDictionary[object, BatchOrigin]()
         self._without_storage: Final[Any] = WeakIdKeyDictionary()
-        self._earlier_results: Final[dict[Hashable, list[Origin]]] = {}
+        self._earlier_results: Final[dict[Hashable, list[BatchOrigin]]] = {}
         """A model's layers repeat their calls, and the rules take longer than small kernels."""
 
         self._known_rows: Final = {samples: (np.arange(samples, dtype=np.int32), INDEPENDENT)}
@@ -64,18 +70,20 @@ class BatchFlow:
         self.totals: Final = Totals(samples)
         self.has_selection = False
 
-    def origin_of(self, tensor: Tensor) -> Origin:
+    def origin_of(self, tensor: Tensor) -> BatchOrigin:
         """Return the origin of a tensor, or of its storage."""
         if _has_storage(tensor):
             return self._origins.get(tensor.untyped_storage(), INDEPENDENT)
-        origin: Origin = self._without_storage.get(tensor, INDEPENDENT)
+        origin: BatchOrigin = self._without_storage.get(tensor, INDEPENDENT)
         return origin
 
-    def set_origin(self, tensor: Tensor, origin: Origin, samples: SampleMap | None = None) -> None:
+    def set_origin(
+        self, tensor: Tensor, origin: BatchOrigin, samples: SampleMap | None = None
+    ) -> None:
         """Record the origin of a tensor's storage, and a write of these samples to the tensor."""
         earlier = self.origin_of(tensor)
         if earlier.obstacle:
-            origin = Origin(number=origin.number, obstacle=earlier.obstacle)
+            origin = BatchOrigin(number=origin.number, obstacle=earlier.obstacle)
         elif samples is not None and not _has_storage(tensor):
             origin = self._refusal("uses a sparse or nested tensor")
         elif samples is not None and not tensor.numel():
@@ -84,7 +92,7 @@ class BatchFlow:
             stored = sample_maps.written(earlier.samples, tensor, samples)
             origin = origin._replace(samples=stored)
             if earlier.total and origin.total and len(stored.samples) > 1:  # it has other sums
-                origin = Origin(stored, total=sum_of([earlier.total, origin.total]))
+                origin = BatchOrigin(stored, total=sum_of([earlier.total, origin.total]))
             elif origin.total is None and (stored.samples == SEVERAL).any():
                 origin = self._refusal("writes several samples to one place")
         origin = origin._replace(evidence=origin.evidence | earlier.evidence)
@@ -93,7 +101,7 @@ class BatchFlow:
         else:
             self._without_storage[tensor] = origin
 
-    def _add_evidence(self, tensor: Tensor, evidence: frozenset[Evidence]) -> None:
+    def _add_evidence(self, tensor: Tensor, evidence: frozenset[TraceEvidence]) -> None:
         if evidence:
             self.set_origin(tensor, self.origin_of(tensor)._replace(evidence=evidence))
 
@@ -150,7 +158,7 @@ class BatchFlow:
                 one for one in inputs if is_elementwise(name) and self.origin_of(one).selection
             ]
         for one in (*outputs, *inputs[: name in {"copy", "fill"}]):
-            if self.origin_of(one).content is Content.UNWRITTEN:
+            if self.origin_of(one).content is ValueKind.UNWRITTEN:
                 self.set_origin(one, INDEPENDENT)
         origins = [self.origin_of(one) for one in inputs]
         is_kernel = not operator.is_built_in or name in _ROW_WISE_KERNELS
@@ -165,17 +173,19 @@ class BatchFlow:
             for output in {id(one): one for one in used}.values():
                 self._follow_rows(operator, arguments, operands, output)
         else:
-            origin = Origin(content=_content_of(operator, origins, outputs))
+            origin = BatchOrigin(content=_content_of(operator, origins, outputs))
             for output in outputs:
                 self.set_origin(output, origin)
-        evidence = frozenset[Evidence]().union(*(self.origin_of(one).evidence for one in inputs))
+        evidence = frozenset[TraceEvidence]().union(
+            *(self.origin_of(one).evidence for one in inputs)
+        )
         for output in outputs:
             self._add_evidence(output, evidence)
 
     def _follow_view(self, name: str, arguments: Mapping[str, Any]) -> None:
         source = next(iter(arguments.values()))
         origin = self.origin_of(source)
-        if origin.content is not Content.UNKNOWN_ROWS and origin.selection is None:
+        if origin.content is not ValueKind.UNKNOWN_ROWS and origin.selection is None:
             return
         if self._callers.is_row_wise():
             return
@@ -187,10 +197,10 @@ class BatchFlow:
                 source, self._refusal("takes some of the rows that a mask has selected")
             )
 
-    def _refusal(self, action: str) -> Origin:
-        return Origin(obstacle=f"the loss {action} {self._callers.place()}")
+    def _refusal(self, action: str) -> BatchOrigin:
+        return BatchOrigin(obstacle=f"the loss {action} {self._callers.place()}")
 
-    def _unknown_rows(self, inputs: list[Tensor]) -> Origin:
+    def _unknown_rows(self, inputs: list[Tensor]) -> BatchOrigin:
         for tensor in inputs:
             origin = self.origin_of(tensor)
             if origin.obstacle or origin.total:
@@ -199,15 +209,15 @@ class BatchFlow:
                 samples = sample_maps.read(origin.samples, tensor)
                 if len(sample_maps.varying_axes(samples)) == 1:
                     self._known_rows[samples.size] = samples.ravel(), origin
-        return Origin(content=Content.UNKNOWN_ROWS)
+        return BatchOrigin(content=ValueKind.UNKNOWN_ROWS)
 
-    def _operand(self, tensor: Tensor) -> Operand:
+    def _operand(self, tensor: Tensor) -> MappedTensor:
         if self.origin_of(tensor).has_unknown_rows:
             self._restore_rows(tensor)
         origin = self.origin_of(tensor)
         if origin.samples is None:
-            return Operand(tensor, origin, sample_maps.uniform(CONSTANT, tensor.ndim))
-        return Operand(tensor, origin, sample_maps.read(origin.samples, tensor))
+            return MappedTensor(tensor, origin, sample_maps.uniform(CONSTANT, tensor.ndim))
+        return MappedTensor(tensor, origin, sample_maps.read(origin.samples, tensor))
 
     def _restore_rows(self, tensor: Tensor) -> None:
         axes = [at for at, size in enumerate(tensor.shape) if size in self._known_rows]
@@ -217,16 +227,16 @@ class BatchFlow:
         rows, origin = self._known_rows[tensor.shape[axes[0]]]
         samples = sample_maps.along(rows, axes[0], tensor.ndim)
         # The code may have padded labels, which no batch shows.
-        content = Content.EDITED if tensor.dtype == torch.int64 else Content.PLAIN
-        evidence = frozenset({Evidence(self._callers.place(), len(axes) == 1)})
-        restored = Origin(content=content, selection=origin.selection, evidence=evidence)
+        content = ValueKind.EDITED if tensor.dtype == torch.int64 else ValueKind.PLAIN
+        evidence = frozenset({TraceEvidence(self._callers.place(), len(axes) == 1)})
+        restored = BatchOrigin(content=content, selection=origin.selection, evidence=evidence)
         self.set_origin(tensor, restored, samples)
 
     def _follow_rows(
         self,
         operator: Operator,
         arguments: Mapping[str, Any],
-        by_id: dict[int, Operand],
+        by_id: dict[int, MappedTensor],
         output: Tensor,
     ) -> None:
         name = operator.name
@@ -242,7 +252,7 @@ class BatchFlow:
         samples = None if obstacle else result_map(operation)
         if selection is not None and samples is not None:
             self.has_selection = True
-            evidence = Evidence(self._callers.place(), len(np.unique(samples)) > 1)
+            evidence = TraceEvidence(self._callers.place(), len(np.unique(samples)) > 1)
             self._add_evidence(output, frozenset({evidence}))
         selection = selection or next((one.selection for one in origins if one.selection), None)
         is_reduced = name in LOSSES and arguments.get("reduction") != _NO_REDUCTION
@@ -250,7 +260,9 @@ class BatchFlow:
             is_reduced, samples = False, samples.reshape((1,) * output.ndim)
         if samples is not None and not is_reduced and not (samples == SEVERAL).any():
             selection = origins[0].selection if name in _WRITES_BY_INDEX else selection
-            origin = Origin(content=_content_of(operator, origins, [output]), selection=selection)
+            origin = BatchOrigin(
+                content=_content_of(operator, origins, [output]), selection=selection
+            )
             unchanged = [one for one in operands if one.tensor is not output]
             if is_elementwise(name) and _depends_on_position(unchanged, samples, self._samples):
                 origin = self._refusal("treats a sample by its position in the batch")
@@ -272,8 +284,8 @@ class BatchFlow:
     def _has_positions(self, index: Tensor) -> bool:
         origin = self.origin_of(index)
         if is_mask(index):
-            return origin.samples is not None or origin.content is Content.DRAWN
-        return origin.content is Content.POSITIONS
+            return origin.samples is not None or origin.content is ValueKind.DRAWN
+        return origin.content is ValueKind.POSITIONS
 
     def _selection_by(self, operation: Operation) -> Count | None:
         if operation.name not in _SELECTIONS:
@@ -289,28 +301,28 @@ def _has_storage(tensor: Tensor) -> bool:
     return bool(private_torch._C._has_storage(tensor)) and not tensor.is_nested  # noqa: SLF001
 
 
-def _content_of(operator: Operator, origins: list[Origin], outputs: list[Tensor]) -> Content:
+def _content_of(operator: Operator, origins: list[BatchOrigin], outputs: list[Tensor]) -> ValueKind:
     name, contents = operator.name, {one.content for one in origins}
     has_samples = any(one.samples for one in origins)
     if name.removeprefix("new_").startswith("empty"):
-        return Content.UNWRITTEN
-    if not has_samples and (operator.is_random or Content.DRAWN in contents):
-        return Content.DRAWN
+        return ValueKind.UNWRITTEN
+    if not has_samples and (operator.is_random or ValueKind.DRAWN in contents):
+        return ValueKind.DRAWN
     if name == "arange" or (name == "nonzero" and has_samples):
-        return Content.POSITIONS
+        return ValueKind.POSITIONS
     if name in COPIES and len(contents) == 1:
         return contents.pop()
-    is_edit = has_samples and (len(origins) > 1 or Content.EDITED in contents)
+    is_edit = has_samples and (len(origins) > 1 or ValueKind.EDITED in contents)
     has_integers = any(one.dtype == torch.int64 for one in outputs)
-    return Content.EDITED if is_edit and has_integers else Content.PLAIN
+    return ValueKind.EDITED if is_edit and has_integers else ValueKind.PLAIN
 
 
-def _depends_on_position(operands: list[Operand], samples: SampleMap, count: int) -> bool:
+def _depends_on_position(operands: list[MappedTensor], samples: SampleMap, count: int) -> bool:
     """Return whether an operand that is independent of the batch differs between its rows."""
     for axis in sample_maps.varying_axes(samples):
         for tensor, origin, _ in operands:
             at = axis - samples.ndim
-            is_fixed = origin.samples is None and origin.content is not Content.DRAWN
+            is_fixed = origin.samples is None and origin.content is not ValueKind.DRAWN
             has_rows = tensor.ndim >= -at and tensor.shape[at] == samples.shape[axis] == count
             if is_fixed and has_rows and (tensor != tensor.narrow(at, 0, 1)).any():
                 return True

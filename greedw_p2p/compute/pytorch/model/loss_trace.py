@@ -7,7 +7,7 @@ the data. A batch is therefore split only if all of this holds:
 1. The loss is a sum (``batch_flow.py``), in which each sample has equally many terms.
 2. No count divides it, or the count of the labels by which the job weights the parts divides all.
 3. No value of the batch reaches Python, except for logs, errors and that count.
-4. No random number decides a branch (``random_branches.py``).
+4. No random number decides a branch (``value_uses.py``).
 
 The factors that Python computes from the batch's size are left to the comparisons.
 """
@@ -20,7 +20,7 @@ from typing import Any, Final
 import numpy as np
 
 from greedw_p2p.compute.programs.batches import BatchSlice, leaves_of_batch
-from greedw_p2p.compute.programs.observations import Evidence, TracedBatch
+from greedw_p2p.compute.programs.observations import TracedBatch, TraceEvidence
 from greedw_p2p.compute.programs.program import IGNORED_LABEL, Batch, Program
 from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping, is_pair
 from greedw_p2p.compute.pytorch.model import label_means, sample_maps
@@ -33,7 +33,7 @@ from greedw_p2p.compute.pytorch.model.callers import (
     unintercepted,
 )
 from greedw_p2p.compute.pytorch.model.operator_calls import Operator, observing_operators
-from greedw_p2p.compute.pytorch.model.origins import Content, Count, Origin
+from greedw_p2p.compute.pytorch.model.origins import BatchOrigin, Count, ValueKind
 from greedw_p2p.compute.pytorch.model.padding_trace import PaddingTrace
 from greedw_p2p.compute.pytorch.tensors import Tensor, intercepting, private_torch, torch
 from greedw_p2p.description.program_settings import LabelField
@@ -68,7 +68,7 @@ class _Trace:
         if is_list_or_tuple(value) and len(value) == self._samples and not has_rows:
             for sample, item in enumerate(value):
                 for one in filter(torch.is_tensor, leaves_of_batch(item)):
-                    origin = Origin(content=Content.EDITED if one.ndim else Content.PLAIN)
+                    origin = BatchOrigin(content=ValueKind.EDITED if one.ndim else ValueKind.PLAIN)
                     self.flow.set_origin(one, origin, sample_maps.uniform(sample, one.ndim))
         elif is_list_or_tuple(value) or is_mapping(value):
             for item in value.values() if is_mapping(value) else value:
@@ -81,10 +81,10 @@ class _Trace:
         if self._samples in (sizes := _sizes_of(tensor)):
             rows = np.arange(self._samples, dtype=np.int32)
             samples = sample_maps.along(rows, sizes.index(self._samples), tensor.ndim)
-            self.flow.set_origin(tensor, Origin(), samples)
+            self.flow.set_origin(tensor, BatchOrigin(), samples)
         elif tensor.ndim:  # a single value is the same in each part (``regrouping.py``)
             obstacle = "the loss uses a field of the batch that has no row for each sample"
-            self.flow.set_origin(tensor, Origin(obstacle=obstacle))
+            self.flow.set_origin(tensor, BatchOrigin(obstacle=obstacle))
 
     def observe(self, operator: Operator, arguments: Mapping[str, Any], result: object) -> None:
         """Follow an operator."""
@@ -147,7 +147,7 @@ class _Trace:
                 weights = kwargs.get("weight")
                 is_masked = weights is not None and len(weights.unique()) > 1
             is_masked |= ignored != IGNORED_LABEL or count < target.numel() or divisor is not None
-            is_masked |= origins[1].content is Content.EDITED
+            is_masked |= origins[1].content is ValueKind.EDITED
             # The tested samples may have equally many tokens, but later ones would be padded.
             is_masked |= self._has_padding and target.numel() > self._samples
             divisor = Count(count, is_masked)
@@ -204,7 +204,7 @@ def traced_loss(program: Program, compute: Callable[[Batch], Any], traced: Trace
     if field is not None and len(counts) > 1:
         # If all samples have equally many labels, then the counts of other masks may equal theirs.
         is_uneven = field.has_class_weights or len(set(labels or ())) > 1
-        evidence.add(Evidence("in its counts of labels", is_uneven))
+        evidence.add(TraceEvidence("in its counts of labels", is_uneven))
     structure.has_label_mean |= bool(counts) and field is None
     structure.add(
         trace.obstacle(loss, tensors_in(found[1]) if is_pair(found) else [], labels), evidence

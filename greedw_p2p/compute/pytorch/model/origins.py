@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import IntEnum, auto
 from typing import Final, NamedTuple
 
-from greedw_p2p.compute.programs.observations import Evidence
+from greedw_p2p.compute.programs.observations import TraceEvidence
 from greedw_p2p.compute.pytorch.model.sample_maps import SEVERAL, SampleMap, StorageMap
 from greedw_p2p.compute.pytorch.tensors import Tensor
 
@@ -28,7 +28,7 @@ class Total(NamedTuple):
     divisors: frozenset[Count | None]
 
 
-class Content(IntEnum):
+class ValueKind(IntEnum):
     """What the operators have shown about a tensor's values."""
 
     PLAIN = auto()
@@ -43,11 +43,11 @@ class Content(IntEnum):
     UNKNOWN_ROWS = auto()
 
 
-class Origin(NamedTuple):
+class BatchOrigin(NamedTuple):
     """How a storage was computed from the batch. Without ``samples``, it is independent of it."""
 
     samples: StorageMap | None = None
-    content: Content = Content.PLAIN
+    content: ValueKind = ValueKind.PLAIN
     selection: Count | None = None
     """The number of rows, if a mask has selected them."""
 
@@ -56,12 +56,12 @@ class Origin(NamedTuple):
     """The identity of a single number, in case it becomes a divisor."""
 
     obstacle: str = ""
-    evidence: frozenset[Evidence] = frozenset()
+    evidence: frozenset[TraceEvidence] = frozenset()
 
     @property
     def has_unknown_rows(self) -> bool:
         """Whether code without rules has written the storage."""
-        return self.content in {Content.UNKNOWN_ROWS, Content.UNWRITTEN}
+        return self.content in {ValueKind.UNKNOWN_ROWS, ValueKind.UNWRITTEN}
 
     @property
     def is_independent(self) -> bool:
@@ -69,11 +69,11 @@ class Origin(NamedTuple):
         return self.samples is None and not self.obstacle and not self.has_unknown_rows
 
 
-class Operand(NamedTuple):
+class MappedTensor(NamedTuple):
     """A tensor with its origin and its own map."""
 
     tensor: Tensor
-    origin: Origin
+    origin: BatchOrigin
     samples: SampleMap
 
     @property
@@ -82,4 +82,4 @@ class Operand(NamedTuple):
         return self.origin.total if (self.samples == SEVERAL).any() else None
 
 
-INDEPENDENT: Final = Origin()
+INDEPENDENT: Final = BatchOrigin()

@@ -11,7 +11,7 @@ from typing import Final
 import numpy as np
 
 from greedw_p2p.compute.pytorch.model.operator_rules import LOSSES, SUMS, Operation
-from greedw_p2p.compute.pytorch.model.origins import Count, Operand, Origin, Total
+from greedw_p2p.compute.pytorch.model.origins import BatchOrigin, Count, MappedTensor, Total
 from greedw_p2p.compute.pytorch.model.sample_maps import CONSTANT, SEVERAL, SampleMap
 from greedw_p2p.compute.pytorch.tensors import torch
 
@@ -33,10 +33,10 @@ class Totals:
     def origin_after(
         self,
         operation: Operation,
-        operands: Sequence[Operand],
+        operands: Sequence[MappedTensor],
         samples: SampleMap | None,
         selection: Count | None,
-    ) -> Origin:
+    ) -> BatchOrigin:
         """Return the origin of a result of several samples. It has no total if it is no sum."""
         name, varying = operation.name, [one for one in operands if not one.origin.is_independent]
         if name == "mul":
@@ -49,12 +49,12 @@ class Totals:
         number = _count_after(operation, varying) if is_single else None
         if is_single and number is None and total is not None:
             number = Count(abs(operation.output.item()))
-        return Origin(total=total, number=number)
+        return BatchOrigin(total=total, number=number)
 
     def _sum(
         self,
         operation: Operation,
-        varying: list[Operand],
+        varying: list[MappedTensor],
         samples: SampleMap,
         selection: Count | None,
     ) -> Total | None:
@@ -82,7 +82,7 @@ class Totals:
         terms[slice(None) if selection and present.size else present] = 1
         return Total(tuple(terms.tolist()), frozenset({divisor} if present.size else ()))
 
-    def _product(self, varying: list[Operand]) -> Total | None:
+    def _product(self, varying: list[MappedTensor]) -> Total | None:
         if len(varying) == 1:
             return varying[0].total
         for scaled, factor in (varying, varying[::-1]):
@@ -93,7 +93,7 @@ class Totals:
         return None
 
     def _quotient(
-        self, operation: Operation, dividend: Operand, varying: list[Operand]
+        self, operation: Operation, dividend: MappedTensor, varying: list[MappedTensor]
     ) -> Total | None:
         total, other = dividend.total, operation.arguments["other"]
         if total is None or operation.arguments.get("rounding_mode"):
@@ -114,7 +114,7 @@ def sum_of(totals: Sequence[Total]) -> Total:
     return Total(tuple(map(sum, zip(*(one.terms for one in totals), strict=True))), divisors)
 
 
-def _count_after(operation: Operation, varying: list[Operand]) -> Count | None:
+def _count_after(operation: Operation, varying: list[MappedTensor]) -> Count | None:
     """Return the count that an operation has only copied, scaled, or limited or tested at 0."""
     if len(varying) != 1:
         return None
