@@ -26,6 +26,7 @@ from greedw_p2p.compute.program_errors import ProgramError
 from greedw_p2p.compute.programs.program import Batch
 from greedw_p2p.compute.shipping.file_layout import is_within
 from greedw_p2p.errors import Cause
+from greedw_p2p.scripts.checks.call_effects import effect_names, names_in
 from greedw_p2p.scripts.inputs.file_uses import NATIVE_FUNCTIONS, FileUse, reporting_file_uses
 from greedw_p2p.scripts.inputs.input_records import COLLATE_ROOT, DATA_ROOT
 from greedw_p2p.scripts.inputs.input_search import STEP_METHODS, InputSearch
@@ -34,7 +35,6 @@ from greedw_p2p.scripts.machine.discarded_output import is_checking
 from greedw_p2p.scripts.objects.contents import is_a
 from greedw_p2p.scripts.objects.side_effects import assigned
 from greedw_p2p.scripts.recipes.recipe import BatchPosition, Loss, Recipe
-from greedw_p2p.scripts.script_code.call_effects import effect_names, names_in
 from greedw_p2p.scripts.script_code.own_code import is_own_file
 from greedw_p2p.scripts.script_process.step_output import (
     OPEN_LOG,
