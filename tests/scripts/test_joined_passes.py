@@ -23,7 +23,7 @@ from tests.support.scripts.submission import in_new_process, submit
 
 SCRIPT = "equal_shapes.py"
 SHARES = [(0, 6), (6, 3), (9, 3)]
-JOINED, APART = [6, 3, 3], [4, 2, 2, 1, 3]
+JOINED, APART, WHOLE = [6, 3, 3], [4, 2, 2, 1, 3], [4, 4, 4]
 SHORT_STEP = [4, 2]
 """The samples of the short last batch have a larger weight."""
 
@@ -60,8 +60,10 @@ def passes_of(option, limit=None):
 def compare_variants():
     for option in ("plain", "noise"):
         assert passes_of(option) == [JOINED, JOINED, SHORT_STEP], option
-    for option in ("rows of one batch", "buffer of one batch", "reads names", "reads tasks"):
+    for option in ("rows of one batch", "buffer of one batch"):
         assert passes_of(option) == [APART, APART, SHORT_STEP], option
+    for option in ("reads names", "reads tasks"):
+        assert passes_of(option) == [WHOLE, WHOLE, SHORT_STEP], option
     assert passes_of("plain", "analysis")[0] == APART
     for option, limit in (("plain", "host"), ("little memory", None)):
         assert passes_of(option, limit)[0] == [4, 2, 3, 3], option
