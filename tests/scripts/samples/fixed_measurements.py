@@ -30,8 +30,11 @@ def fix_reading():
 def keep_job():
     """Never let the script take its steps back, which depends on the real time of the rounds."""
     from greedw_cli.scripts import followed_job  # noqa: PLC0415
+    from greedw_p2p.scripts.script_process import job_follower  # noqa: PLC0415
 
     followed_job._RETURN_MS_MIN = math.inf
+    # It also does if its worker thread computes a checked step alone.
+    job_follower.lacks_outcome = lambda _: False
 
 
 def use_worker_process():
