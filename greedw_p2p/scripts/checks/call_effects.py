@@ -1,13 +1,13 @@
 """The names through which some functions cause effects, as opposed to computing results.
 
 A library that computes is called for its result. A tracker is called for its effect, as in the
-statement ``run.log(value)``. The search follows such a receiver back through variables, arguments
-and returned values. It compares only names, so it may find too many.
+statement ``run.emit(value)``, or by a name such as ``log``. The search follows such a receiver back
+through variables, arguments and returned values. It compares only names, so it may find too many.
 """
 
 import ast
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from types import CodeType
@@ -15,6 +15,7 @@ from typing import Final
 
 from greedw_p2p.scripts.checks.failed_checks import Unknown, attempt
 from greedw_p2p.scripts.script_code.bytecode import nested_code
+from greedw_p2p.scripts.script_code.own_code import REPORTER
 
 _DATA_METHODS: Final = ("_", ".backward", ".pop", ".register_hook", ".retain_grad")
 """The endings of methods that change a tensor or a batch. ``_`` marks an in-place operation."""
@@ -25,10 +26,12 @@ def names_in(code: CodeType) -> set[str]:
     return {name for one in nested_code(code) for name in (*one.co_names, *one.co_freevars)}
 
 
-def effect_names(functions: Mapping[CodeType, str]) -> set[str]:
+def effect_names(functions: Mapping[CodeType, str], of_loss: Container[CodeType]) -> set[str]:
     """Return the names that lead to an effect. Each function comes with its variable's name.
 
     That name is empty if no code uses the function's result. ``NAME()`` stands for its arguments.
+    In a function ``of_loss``, a discarded result or a reporting name suffices. The others need
+    both, because readers of data have calls such as ``video.seek(0)`` and ``rate = info(path)``.
     """
     sources, parse = defaultdict[str, set[str]](set), cache(_syntax_of)
     indexed = set[str]()
@@ -39,13 +42,29 @@ def effect_names(functions: Mapping[CodeType, str]) -> set[str]:
             sources[""] |= names_in(code)
         for node in (one for tree in trees for one in ast.walk(tree)):
             for target, source in _flows(node, {variable, code.co_name}):
-                sources[target].add(source)
+                if target or code in of_loss or _reports(node):
+                    sources[target].add(source)
+            if code not in of_loss:
+                continue
+            if isinstance(node, ast.Call) and _reports(node):
+                sources[""].update(_receivers(node))
             if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
                 indexed.update(_receivers(node))
     found = pending = sources[""]
     while pending := {one for name in pending for one in sources[name]} - found:
         found = found | pending
     return {name.removeprefix(".") for name in found | indexed}
+
+
+def _reports(node: ast.AST) -> bool:
+    """Return whether a node is a call such as ``run.log(value)``, and unlike ``tensor.log()``."""
+    match node:
+        case ast.Expr(value):
+            return _reports(value)
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name), arguments, keywords):
+            return bool((arguments or keywords) and REPORTER.fullmatch(name))
+        case _:
+            return False
 
 
 def _syntax_of(file: str) -> dict[int, list[ast.AST]]:

@@ -69,7 +69,8 @@ _NUMPY_DTYPES: Final = frozenset({torch.float32, torch.int64})
 _PLAIN_DISPATCH: Final[object] = vars(torch.Tensor)["__torch_dispatch__"]
 
 _HASHED_BYTES_MAX: Final = 2**32
-"""A larger array may map a file, so only evenly spaced rows are hashed. Records divide it first."""
+"""A larger array that numpy has not allocated may map a file, so only evenly spaced rows are
+hashed. Records divide it first."""
 
 _COPIED_BYTES_MAX: Final = 2**24
 
@@ -366,7 +367,7 @@ def _memory_owner(array: Any) -> Any:  # noqa: ANN401
 
 def _array_digest(array: Any) -> int:  # noqa: ANN401
     stride = -(-array.nbytes // _HASHED_BYTES_MAX)
-    rows = array[::stride] if stride > 1 else array
+    rows = array[::stride] if stride > 1 and not is_a(_memory_owner(array), np.ndarray) else array
     state = xxhash.xxh3_64()
     count = 1 if rows.flags.c_contiguous else -(-rows.nbytes // _COPIED_BYTES_MAX)
     for piece in np.array_split(rows, count) if count > 1 else [rows]:
@@ -436,9 +437,14 @@ def _frame_digest(frame: Any, arrays: list[Any] | None) -> int:  # noqa: ANN401
     positions: dict[Any, list[int]] = {}
     for position, dtype in enumerate(table.dtypes):
         positions.setdefault(dtype, []).append(position)
-    groups = [(dtype, table.take(some, axis=1)) for dtype, some in positions.items()]
-    groups += ((labels.dtype, labels) for labels in (table.index, table.columns))
-    return hash(tuple(_columns_digest(*one, arrays) for one in groups))
+    digests: list[int] = []
+    rows = 1 + _COPIED_BYTES_MAX // (1 + 8 * table.shape[1])
+    for start in range(0, len(table), rows):  # a copy of a whole table may not fit
+        block = table.iloc[start : start + rows]
+        for dtype, some in positions.items():
+            digests.append(_columns_digest(dtype, block.take(some, axis=1), arrays))
+    digests += (_columns_digest(one.dtype, one, arrays) for one in (table.index, table.columns))
+    return hash(tuple(digests))
 
 
 def _columns_digest(dtype: object, columns: Any, arrays: list[Any] | None) -> int:  # noqa: ANN401

@@ -42,8 +42,6 @@ from greedw_p2p.scripts.script_code.own_code import is_own_module
 _OBJECTS_MAX: Final = 256
 """A variable with more objects is taken for data."""
 
-_ELEMENTS_MAX: Final = 2**22
-
 _NEUTRAL_PACKAGES: Final = frozenset({"abc", "builtins", "typing"})
 _SAVED_ELSEWHERE: Final = frozenset({
     "accelerate", "datasets", "lightning", "lightning_fabric", "pytorch_lightning", "tokenizers",
@@ -81,7 +79,7 @@ class ChangedObjects:
         new = {id(one): name for name, one in found.items() if id(one) not in compared}
         self._named.update(map(id, known.values()), new)
         self.known.update({name: found[name] for name in new.values()})
-        for name in (one for one in new.values() if not _is_data(found[one])):
+        for name in new.values():
             parts = _parts_of(found[name]).items()
             self._digests[name] = {key: self._digest(part, (name, key)) for key, part in parts}
 
@@ -122,7 +120,6 @@ class _DigestPickler(pickle.Pickler):
         super().__init__(sink)
         self._named: Final = named
         self._remaining = ITEMS_MAX if is_first else sys.maxsize
-        self._is_first: Final = is_first
         self.irreplaceable: Final[list[object]] = []
         self.has_connection = False
 
@@ -135,8 +132,6 @@ class _DigestPickler(pickle.Pickler):
         if id(obj) in self._named:
             return id(obj)
         if is_a(obj, (*ARRAYS, *BUFFERS)) or is_frame(obj):
-            if self._is_first and _is_data(obj):
-                raise pickle.PicklingError("the value is data")
             return digest_of(obj)
         if is_irreplaceable(obj) or is_a(obj, io.IOBase):
             self.has_connection |= is_connection(obj)
@@ -149,14 +144,9 @@ def _parts_of(value: Any) -> dict[str, object]:  # noqa: ANN401
     if is_frame(value):
         return {_CONTENT: value.copy(deep=False)}  # a pickle has the table itself only by name
     if is_a(value, np.ndarray):
-        return {_CONTENT: value[...]} if value.flags.writeable else {}
+        is_in_memory = value.flags.writeable and not is_a(value, np.memmap)
+        return {_CONTENT: value[...]} if is_in_memory else {}
     return {_CONTENT: value[:]} if is_a(value, BUFFERS) else dict(parts_of(value))
-
-
-def _is_data(value: Any) -> bool:  # noqa: ANN401
-    """Return whether an array of numpy or a table is taken for data, which stays unchanged."""
-    is_sized = is_frame(value) or is_a(value, np.ndarray)
-    return is_sized and (value.size > _ELEMENTS_MAX or is_a(value, np.memmap))
 
 
 def _is_metric(kind: type) -> bool:

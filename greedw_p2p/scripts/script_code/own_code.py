@@ -30,9 +30,11 @@ _SITES: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.se
 ADDITIONS: Final = ("append", "extend")
 _LOOPS: Final = ("items", "values")
 _CONSUMER: Final = re.compile("POP_TOP|STORE|JUMP|RETURN|YIELD|ITER|UNPACK|COMPARE")
-_REPORTER: Final = re.compile(
+REPORTER: Final = re.compile(
     "log|log_dict|log_metrics?|print|write|debug|info|add_scalars?|set_postfix|set_description"
 )
+"""The usual names of the functions that log a value."""
+
 _COMPILED_CALL: Final = "_TorchDynamoContext.__call__."
 
 OnIteration = Callable[[dict[Any, Any], FrameType], None]
@@ -208,7 +210,7 @@ def is_only_reported(code: CodeType, offset: int) -> bool:
         if end.opname == "STORE_FAST":
             loads = (n for n, one in enumerate(steps) if one.opname == "LOAD_FAST")
             starts += [n for n in loads if steps[n].argval == end.argval and n not in starts]
-        elif end.opname != "POP_TOP" or not _REPORTER.fullmatch(_callee(steps[: start + 1])):
+        elif end.opname != "POP_TOP" or not REPORTER.fullmatch(_callee(steps[: start + 1])):
             return False
     return True
 

@@ -3,7 +3,8 @@
 Two rules find such a loss before one of greedw's checks adds an entry to the log:
 
 1. Its own code, on any branch, names a file that is open for its output, or calls a possible
-   tracker (``step_output.py``) for an effect instead of a result (``call_effects.py``).
+   tracker (``step_output.py``) for an effect instead of a result (``call_effects.py``). The code
+   that reads its data counts too.
 2. A check's call of the loss is about to write a file, other than a temporary one or a cache.
 
 A write that only later steps make fails the member's step, or the check, before it happens. The
@@ -154,7 +155,7 @@ def _guarded(
 
 def trackers_of(search: InputSearch) -> Iterator[str]:
     """Yield the names of the logs and the trackers to which a step's own code can report."""
-    effects = cache(lambda: effect_names(_loss_functions(search)))
+    effects = cache(lambda: effect_names(*_step_functions(search)))
     for name, variables in possible_trackers(search):
         if name == OPEN_LOG:
             yield name
@@ -165,14 +166,14 @@ def trackers_of(search: InputSearch) -> Iterator[str]:
             yield name.partition("._")[0]
 
 
-def _loss_functions(search: InputSearch) -> dict[CodeType, str]:
-    """Return the script's functions with their variables, except those only for data or evaluation.
+def _step_functions(search: InputSearch) -> tuple[dict[CodeType, str], set[CodeType]]:
+    """Return the functions of the loss and the data with their variables, and those of the loss.
 
     A function that no other one names is a hook or the loss itself.
     """
     names = search.names
     variables = {one: one.co_name for one in names.executed if "<" not in one.co_qualname}
-    outside = set[CodeType]()
+    of_data, unused = set[CodeType](), set[CodeType]()
     for found in search.inputs():
         if is_a(found.value, FunctionType):
             code = found.value.__code__
@@ -180,16 +181,25 @@ def _loss_functions(search: InputSearch) -> dict[CodeType, str]:
             is_hook = any(str(key).endswith("_hooks") for key in path[-2:-1])
             variables[code] = "" if is_hook else str(path[-1])
             is_used = found.is_used or len(path) == 1 or path[-1] in _LOSS_FUNCTIONS
-            if path[0] in {DATA_ROOT, COLLATE_ROOT} or not (is_used or code in names.executed):
-                outside.add(code)
-    unreached = {code: name for code, name in variables.items() if code in names.functions}
-    named = _DATA_FUNCTIONS.union(*map(names_in, unreached)) - _LOSS_FUNCTIONS
-    pending = [code for code, name in unreached.items() if not (code in outside or name in named)]
-    reached: dict[CodeType, str] = {}
-    while pending:
-        reached |= {code: unreached.pop(code) for code in pending}
+            if path[0] in {DATA_ROOT, COLLATE_ROOT}:
+                of_data.add(code)
+            elif not (is_used or code in names.executed):
+                unused.add(code)
+    functions = {code: name for code, name in variables.items() if code in names.functions}
+    of_data.update(code for code, name in functions.items() if name in _DATA_FUNCTIONS)
+    named = set[str]().union(*map(names_in, functions)) - _LOSS_FUNCTIONS
+    roots = {code for code, name in functions.items() if name not in named} - of_data - unused
+    of_loss = _reached(functions, roots)
+    of_step = of_loss | _reached(functions, of_data & functions.keys())
+    return {code: functions[code] for code in of_step}, of_loss
+
+
+def _reached(functions: dict[CodeType, str], pending: set[CodeType]) -> set[CodeType]:
+    reached = set[CodeType]()
+    while pending := pending - reached:
+        reached |= pending
         called = set[str]().union(*map(names_in, pending))
-        pending = [code for code, name in unreached.items() if {name, code.co_name} & called]
+        pending = {code for code, name in functions.items() if {name, code.co_name} & called}
     return reached
 
 

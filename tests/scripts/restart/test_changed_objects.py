@@ -69,6 +69,23 @@ def test_tables_are_restored_in_place(restart):
     assert (found.scores["held out"].tolist(), found.scores["count"]) == ([0, 0.5], 1)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("row", [0, 1_999_999])
+def test_one_changed_cell_of_a_large_table_is_restored(restart, library, row):
+    pandas = pytest.importorskip("pandas", reason="pip install pandas")
+
+    def set_up():
+        table = pandas.DataFrame(np.zeros((2_000_000, 3), np.int8))
+        return {"table": table, "saver": library.Saver(counts=np.zeros(5_000_000, np.int8))}
+
+    def change(owner):
+        owner.table.iloc[row, 2] = owner.saver.counts[row] = 5
+
+    found, _ = restart(set_up, change)
+
+    assert (found.table.iloc[row, 2], found.saver.counts[row]) == (5, 5)
+
+
 def test_object_of_a_library_keeps_its_references_to_the_new_set_up(restart, library, tmp_path):
     def set_up():
         model = torch.nn.Linear(1, 1)
@@ -111,7 +128,7 @@ def test_connection_of_a_tracker_is_the_one_that_the_set_up_has_opened(restart, 
     )
 
 
-@pytest.mark.parametrize("size", [3, 500_000])
+@pytest.mark.parametrize("size", [3, 500_000, pytest.param(5_000_000, marks=pytest.mark.slow)])
 def test_array_is_restored_in_place(restart, size):
     def change(owner):
         owner.counts[1] = 5

@@ -42,6 +42,17 @@ for name, value in globals().get("attributes", {{}}).items():
 if "hook" in globals():
     model.register_forward_hook(hook)
 """
+DATA = """
+def read():
+    unknown_library.emit(1)
+    return unknown_library.info(1)
+class Data(torch.utils.data.Dataset):
+    def __getitem__(self, index):
+        self.reader.emit(index)
+        return read()
+data = Data()
+data.reader = unknown_library.Run()
+"""
 
 
 @pytest.fixture
@@ -92,6 +103,9 @@ def search_of(monkeypatch, tmp_path):
         ("f(x)", "def f(x, to=unknown_library.Run()): to.emit(x)", "unknown_library"),
         ("pass", "hook = lambda *_: unknown_library.emit(1)", "unknown_library"),
         ("pass", "def loss(): unknown_library.emit(1)", "unknown_library"),
+        ("assert self.run.log(x)", "", "unknown_library"),
+        ("pass", DATA.replace("library.emit", "library.log"), "unknown_library"),
+        ("pass", DATA.replace("reader.emit", "reader.add_scalar"), "unknown_library"),
         (
             "pass",
             "def f(to): to.emit(1)\nloss = functools.partial(f, unknown_library.Run())",
@@ -106,14 +120,6 @@ def test_tracker_is_found_on_a_branch_that_no_step_has_taken(search_of, statemen
     assert next(trackers_of(search)).startswith(tracker)
 
 
-DATA = """
-def read(): unknown_library.emit(1)
-class Data(torch.utils.data.Dataset):
-    def __getitem__(self, index):
-        self.reader.emit(index), read()
-data = Data()
-data.reader = unknown_library.Run()
-"""
 EVALUATION = """
 def report(): unknown_library.emit(1)
 attributes = {"compute_metrics": lambda: report()}
@@ -130,6 +136,8 @@ attributes = {"compute_metrics": lambda: report()}
         ("loss = unknown_library.focal(x); self.loss.update(loss)", ""),
         ("unknown_library.rotate_(x)", ""),
         ("x = f(x)", "f = lambda x: unknown_library.focal(x)"),
+        ("x = torch.log(unknown_library.focal(x))", ""),
+        ("x = unknown_library.focal(x).log()", ""),
         ("sys.stdout.flush(); gc.collect()", "import gc, sys"),
         ("x = unknown_library.focal(x)", DATA),
         ("x = unknown_library.focal(x)", EVALUATION),
