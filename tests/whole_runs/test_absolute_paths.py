@@ -138,6 +138,21 @@ def test_native_results_arrive_from_any_depth_with_any_name(office, out, disks):
 
 
 @pytest.mark.slow
+def test_new_links_arrive_with_their_targets(office, out):
+    mine, theirs = out
+    write(theirs / "earlier/model", "old")
+    (theirs / "first").symlink_to("earlier")
+    Path("save.py").write_text(
+        f"{NATIVE}os.chdir('{mine}'); os.mkdir('step-2'); native('step-2/model', 'new')\n"
+        "os.symlink('step-2', 'latest'); os.symlink(os.path.abspath('step-2/model'), 'best')"
+    )
+    done = save(office, "any")
+    links = {one.name: str(one.readlink()) for one in mine.iterdir() if one.is_symlink()}
+    assert (done.code, links) == (0, {"latest": "step-2", "best": "step-2/model"}), done.err
+    assert (mine / "latest/model").read_text() == "new"
+
+
+@pytest.mark.slow
 def test_native_result_in_a_named_hidden_directory_arrives(office, out):
     mine, theirs = out
     (theirs / ".study").mkdir(parents=True)

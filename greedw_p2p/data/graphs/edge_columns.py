@@ -377,7 +377,9 @@ def _find_header(rows: Sequence[Row]) -> tuple[int, Row]:
 
 def _has_edges(rows: Sequence[Row], header: int, endpoints: tuple[int, int]) -> bool:
     """Return whether a possible header, or a row above it, has two ids or a node of a later row."""
-    later = {field for row in rows[header + 1 :] for field in row if field}
+    text = _normalized("".join(rows[header]))  # an appended file repeats it
+    others = (row for row in rows[header + 1 :] if _normalized("".join(row)) != text)
+    later = {field for row in others for field in row if field}
     alike = (row for row in rows[: header + 1] if len(row) == len(rows[header]) > max(endpoints))
     pairs = ([row[end] for end in endpoints] for row in alike)
     return any(all(map(is_id, pair)) or not later.isdisjoint(pair) for pair in pairs)

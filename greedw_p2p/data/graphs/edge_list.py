@@ -6,6 +6,7 @@ Matrix Market files, truncation is detected.
 """
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from importlib.resources.abc import Traversable
@@ -19,7 +20,7 @@ from numpy.typing import NDArray
 from greedw_p2p.data.decoding import decode_line
 from greedw_p2p.data.graphs.edge_format import HEAD_BYTES, EdgeFormat, detect_format
 from greedw_p2p.data.graphs.edge_lines import EdgeParser, InvalidLineError
-from greedw_p2p.data.graphs.edge_rows import COMMENT_MARK
+from greedw_p2p.data.graphs.edge_rows import COMMENT, COMMENT_MARK
 from greedw_p2p.data.input_files import memory_limit, stored_size
 from greedw_p2p.data.paths import path_text
 from greedw_p2p.data.stored_text import Notes, count_lines, pieces_of
@@ -111,6 +112,9 @@ class _EdgeListReader:
     edges_max: int
     edge_format: EdgeFormat = _DEFAULT_FORMAT
     lines: int = 0
+    header: bytes = b""
+    """The line with the columns' names, if it could pass for an edge."""
+
     endpoints: list[NDArray[np.int64]] = field(default_factory=list[NDArray[np.int64]])
     weights: list[NDArray[np.float64]] = field(default_factory=list[NDArray[np.float64]])
     parser: EdgeParser = field(init=False)
@@ -174,15 +178,17 @@ class _EdgeListReader:
         if self.weighted is None:
             self.weighted = self.edge_format.has_weights
         self.parser = self._new_parser(weighted=self.weighted)
-        offset = 0
-        for _ in range(self.edge_format.first_line):
-            offset = text.find(b"\n", offset) + 1 or len(text)
         self.lines = self.edge_format.first_line
-        self._parse(text[offset:])
+        lines = text.split(b"\n", self.lines)
+        header = next((line for line in reversed(lines[: self.lines]) if line.strip()), b"")
+        if self.edge_format.has_names and not COMMENT.match(decode_line(header)):
+            self.header = header.strip()
+        self._parse(b"".join(lines[self.lines :]))
 
     def _parse(self, text: bytes) -> None:
         if not text:
             return
+        self._refuse_header(text)
         text = self.edge_format.prepare(text)
         try:
             endpoints, weights = self.parser.parse(text)
@@ -193,6 +199,17 @@ class _EdgeListReader:
         _check_count(self.file, self.lines, self.edges_max)
         self.endpoints.append(endpoints)
         self.weights.append(weights)
+
+    def _refuse_header(self, text: bytes) -> None:
+        """Refuse the header of a further file that was appended to this one."""
+        if not (self.header and self.header in text):
+            return
+        for number, line in enumerate(text.split(b"\n"), self.lines + 1):
+            if line.removeprefix(BOM_UTF8).strip() == self.header:
+                raise DataSetError(
+                    f"{path_text(self.file)}, line {number:,} repeats the header: {_shown(line)}",
+                    hint="delete that line; if it is an edge, give the columns other names",
+                )
 
     def _new_parser(self, *, weighted: bool) -> EdgeParser:
         found = self.edge_format

@@ -86,7 +86,8 @@ def reject_unsupported(name: str, rows: Sequence[str]) -> None:
             raise DataSetError(f"{name} is {description}, not a list of edges", hint=hint)
     if _is_matrix(rows):
         raise DataSetError(
-            f"{name} is an adjacency matrix, not a list of edges", hint=_EDGE_LIST_HINT
+            f"{name} is a table of numbers or an adjacency matrix, not a list of edges",
+            hint=_EDGE_LIST_HINT,
         )
 
 

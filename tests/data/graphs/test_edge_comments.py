@@ -38,6 +38,16 @@ def test_marked_name_after_the_sample_is_an_edge_and_is_reported(read):
     assert "names such as '#ai' are nodes, not comments" in notes
 
 
+@pytest.mark.parametrize("start", ["", "\ufeff"])
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+@pytest.mark.parametrize("header", ["source,target", "#source,target", '"from","to"'])
+@pytest.mark.parametrize("count", [3, 10_000])
+def test_header_of_an_appended_file_is_no_edge(read, start, end, header, count):
+    part = start + end.join([header, *(f"ann{n},bob{n}" for n in range(count)), ""])
+    with pytest.raises(DataSetError, match=rf"line {count + 2:,} repeats the header"):
+        read(2 * part)
+
+
 def test_marked_names_declare_nothing_about_the_graph(tmp_path: Path):
     (tmp_path / "graph").write_text("#undirected,#graph\nann,#graph\n")
     assert not read_edge_list(tmp_path / "graph", weighted=None).edge_format.is_undirected

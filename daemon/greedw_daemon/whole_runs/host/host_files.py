@@ -24,7 +24,7 @@ import stat
 import tempfile
 from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from itertools import chain
+from itertools import chain, filterfalse
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -117,7 +117,11 @@ class HostFiles:
                 if encoded in excess:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 self._draft.unlink(missing_ok=True)
-                self.copy_file(own, str(self._draft))
+                if os.path.islink(own):
+                    parent = os.path.realpath(os.path.dirname(own))
+                    self._draft.symlink_to(os.path.relpath(os.path.realpath(own), parent))
+                else:
+                    self.copy_file(own, str(self._draft))
                 os.makedirs(os.path.dirname(self._root + name), exist_ok=True)
                 os.rename(self._draft, self._root + name)
                 self.note_size(self._root + name, name)
@@ -145,7 +149,7 @@ class HostFiles:
 
     def remove_root(self, own: str) -> None:
         """Translate one of the user's own files. It keeps its inode, for other writers."""
-        if os.path.isdir(own):
+        if os.path.isdir(own) or os.path.islink(own):
             return
         with self._noting_failure(own, own):
             nbytes, mark = os.path.getsize(own), os.fsencode(Path(self._root).parent.name)
@@ -169,10 +173,10 @@ class HostFiles:
         # A variable such as HF_HOME may name a whole disk, which also has results.
         caches = (one for one in self._caches.named if not is_within(real_top, one))
         excluded = {*self._excluded, *caches}
-        for path in chain(paths_in(top, excluded), logged):
+        for path in chain(paths_in(top, excluded), filterfalse(os.path.islink, logged)):
             self._check_stop()
             self._files.activity.progress(f"the list of its results in {top}")
-            if not is_written(path, started_ns):
+            if not is_written(path, started_ns) or (path == top and os.path.islink(top)):
                 continue
             real = Path(os.path.realpath(path))
             until_ns = max(others.get(str(one), 0) for one in (real, *real.parents))
@@ -262,9 +266,9 @@ class HostFiles:
 
 
 def paths_in(top: str, skipped: Container[str] = ()) -> Iterator[str]:
-    """Yield a path, the files below it, and the directories that exceed the limits of a path.
+    """Yield a path, the files and links below it, and the directories beyond the limits of a path.
 
-    A link to another tree, such as a larger disk, is followed once.
+    A link to another tree, such as a larger disk, is followed once instead.
     """
     yield top
     pending, trees = [top], {os.path.realpath(top)}
@@ -281,14 +285,17 @@ def paths_in(top: str, skipped: Container[str] = ()) -> Iterator[str]:
                 elif _is_apart(real := os.path.realpath(entry), trees):
                     trees.add(real)
                     pending.append(entry.path)
+                else:
+                    yield entry.path
 
 
 def is_written(path: str, started_ns: float) -> bool:
-    """Return whether a path is a file, or too deep a directory, that has changed since a time."""
+    """Return whether a path is a file, a link or too deep a directory, changed since a time."""
     with suppress(OSError):
         status = os.lstat(path)
         is_too_deep = stat.S_ISDIR(status.st_mode) and bool(excess_in(os.fsencode(path)))
-        return (stat.S_ISREG(status.st_mode) or is_too_deep) and status.st_ctime_ns > started_ns
+        is_entry = stat.S_IFMT(status.st_mode) in {stat.S_IFREG, stat.S_IFLNK}
+        return (is_entry or is_too_deep) and status.st_ctime_ns > started_ns
     return False
 
 
