@@ -23,6 +23,18 @@ from tests.support.shared_clusters import per_test
 SAMPLES = Path(__file__).parent / "samples"
 WAIT_S = 180.0
 ENVIRONMENT = {"GREEDW_PROGRAMS": "members", "GREEDW_THREADS": "1", "GREEDW_LOADERS": "0"}
+
+
+@pytest.fixture(autouse=True)
+def _without_other_tests_variables(monkeypatch):
+    """A restart state covers a script's modules, and here those are all collected tests."""
+    if variables := sys.modules.get("greedw_p2p.scripts.restart.script_variables"):
+        own = variables.own_modules
+        monkeypatch.setattr(
+            variables, "own_modules", lambda: [one for one in own() if not one.startswith("tests.")]
+        )
+
+
 NUMBER = re.compile(r"-?\d+\.\d+")
 
 

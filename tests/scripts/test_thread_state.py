@@ -86,7 +86,9 @@ def test_members_compute_with_the_settings_of_the_training_call(run, framework):
     assert_both_compute(done)
 
 
-def test_worker_thread_computes_with_the_settings_of_the_training_call(run, pair):
+@pytest.mark.parametrize("is_thread", [True, False])
+def test_own_worker_computes_with_the_settings_of_the_training_call(run, pair, is_thread):
+    """A loss that names Inductor's settings would see those of a thread change."""
     source = """
         import fixed_measurements
         fixed_measurements.fix_speeds()
@@ -103,12 +105,15 @@ def test_worker_thread_computes_with_the_settings_of_the_training_call(run, pair
     """
     known = len(pair.first.log())
 
-    done = run("loop", SETTINGS + dedent(source), "--env OWN_STEPS=5")
+    named = "torch._inductor.config.max_autotune"
+    settings = SETTINGS if is_thread else re.sub(r"operator\.attrgetter.*torch\)", named, SETTINGS)
+
+    done = run("loop", settings + dedent(source), "--env OWN_STEPS=5")
 
     log = pair.first.log()[known:]
     assert "warning: " not in done.err
     starts = [line for line in log.splitlines() if "worker started" in line]
-    assert ["the script's process" in line for line in starts] == [True]
+    assert ["the script's process" in line for line in starts] == [is_thread]
     assert re.search(r'shares="[ab] [1-9]\d*, [ab] [1-9]\d*"', log), log
 
 

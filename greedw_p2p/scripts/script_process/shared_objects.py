@@ -15,6 +15,7 @@ Rules:
 """
 
 import copy
+import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -51,6 +52,7 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
     state = [tensor for _, tensor in recipe.state_tensors()]
     writes = recipe.writes
     tracker = possible_tracker(recipe.search)
+    compiler_settings = sys.modules.get("torch._inductor.config", object())
     obstacles = {
         "its optimizer is not one of PyTorch or transformers": (
             not class_of(recipe.optimizer).__module__.startswith(_STOCK_OPTIMIZERS)
@@ -60,6 +62,9 @@ def exchange_obstacle(recipe: Recipe, inputs: InputGuard) -> str:
         "it has hooks on its gradients": bool(gradient_hooks(recipe.optimized)),
         "a library has a hook on its optimizer": _has_foreign_hooks(recipe),
         "it has compiled graphs": compiled_graphs() > 0,
+        "a step reads Inductor's settings, which a worker changes": any(
+            one.value is compiler_settings for one in recipe.search.inputs()
+        ),
         "a step writes files": recipe.search.files.has_writes,
         f"a step may report through {tracker}": bool(tracker),
         "a step replaces a tensor": len(writes.variables) > len(writes.unreplicated),
