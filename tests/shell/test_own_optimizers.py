@@ -171,7 +171,12 @@ def test_bad_label_on_a_device_pauses_the_job(
     export = "export", "-o", tmp_path / "model.safetensors", "--state-dir", cluster.first.state_dir
     assert "rounds are saved" not in trained.err
     exported = greedw(*export, limit_s=60)
-    if "--together" in options:  # the only replica has committed rounds after its checkpoint
+    job = cluster.first.newest_job()
+    # The only replica has committed rounds after its checkpoint. If its worker has also stalled
+    # before the failure, it has computed them again.
+    if "--together" in options and "lineage begun" not in cluster.first.log():
         assert "its copy of the newest weights is lost" in exported.err, exported
-        exported = greedw(*export, cluster.first.newest_job()["id"], limit_s=60)
+        exported = greedw(*export, job["id"], limit_s=60)
+    else:
+        assert f"after round {job['round']} of" in exported.out, exported
     assert exported.code == 0, exported
