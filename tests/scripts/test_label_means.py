@@ -96,6 +96,8 @@ def trainer_terms():
     for loss, shares in MIDDLE_TERMS:
         with pytest.raises(AssertionError, match="the loss has a new term"):
             submit_and_train(script, loss, shares)
+    with pytest.raises(AssertionError, match=r"combines samples in token_terms\.py, line"):
+        submit_and_train(script, "tokens, mixed once")
     with pytest.raises(ProgramError, match="not proportional to the loss"):
         submit_and_train(script, "backward")
 

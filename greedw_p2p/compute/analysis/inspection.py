@@ -1,7 +1,7 @@
 """The analysis of a program, which one worker makes for its job."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -37,7 +37,6 @@ from greedw_p2p.compute.programs.observations import (
     TracedBatch,
 )
 from greedw_p2p.compute.programs.program import DRY_RUN_SAMPLES, Batch, Program, samples_at
-from greedw_p2p.compute.programs.value_uses import finding_random_branches
 from greedw_p2p.description.kinds import MICRO_BATCH
 from greedw_p2p.description.program_settings import (
     BATCH_NORM_OBSTACLE,
@@ -318,7 +317,7 @@ def _analyze(
     batch: int,
     slicing: BatchSlicing | None,
 ) -> SplitAnalysis:
-    group, structure, branches = range(0), LossStructure(), list[str]()
+    group, structure = range(0), LossStructure()
     is_traceable = not program.obstacle and not isinstance(backend, NumpyBackend)
     last = ObservedGroup(group, LossCall(0))
 
@@ -332,10 +331,7 @@ def _analyze(
         if is_traceable and call.part is None and call.term is None:
             structure.samples, content = len(positions), TracedBatch(content, structure)
             last = ObservedGroup(positions, call)
-        # The search slows Python down, so it gets a part of the first group.
-        is_searched = is_traceable and not call.seed and call.part and not call.part.start
-        with finding_random_branches(program.directory, branches) if is_searched else nullcontext():
-            found = observer(content, len(positions), call)
+        found = observer(content, len(positions), call)
         if last.positions and replace(call, part=None) == last.call:
             last.observations[positions] = found
         return found
@@ -372,7 +368,7 @@ def _analyze(
 
     # With an uncertain result, batches stay whole anyway, and its reason is the true one.
     if is_traceable and analysis is not None and not analysis.uncertainty:
-        obstacle = structure.obstacle(analysis.kind) or next(iter(branches), analysis.obstacle)
+        obstacle = structure.obstacle(analysis.kind) or analysis.obstacle
         analysis = replace(analysis, obstacle=obstacle or plain_obstacle(), last_group=last)
     is_weighted = program.declares_weight and backend.declared_kind is LossKind.WEIGHTED
     if is_weighted and analysis is not None and analysis.kind is not LossKind.WEIGHTED:

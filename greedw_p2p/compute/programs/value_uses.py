@@ -8,8 +8,7 @@ Any other use counts, and so does code without a source.
 import ast
 import linecache
 import os
-from collections.abc import Generator, Iterable
-from contextlib import contextmanager
+from collections.abc import Iterable
 from enum import IntEnum
 from functools import lru_cache
 from itertools import islice
@@ -17,12 +16,6 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Final, TypeAlias
 
-from greedw_p2p.compute.programs.profiling import profiling
-
-_DRAWS: Final = frozenset({
-    "bernoulli", "binomial", "choice", "getrandbits", "integers", "rand", "randint", "random",
-    "random_sample", "randrange", "uniform", "uniform_",
-})  # fmt: skip
 _OUTPUT_FUNCTIONS: Final = frozenset({
     "add_figure", "add_histogram", "add_image", "add_images", "add_scalar", "add_scalars",
     "add_text", "debug", "dump", "error", "exit", "info", "log", "log_dict", "log_image",
@@ -67,33 +60,6 @@ def use_of(frame: FrameType, *, is_further_result: bool = False) -> ValueUse:
     return _use_at(frame.f_code.co_filename, *span, is_further_result=is_further_result)
 
 
-@contextmanager
-def finding_random_branches(directory: Path, obstacles: list[str]) -> Generator[None]:
-    """Return a context that adds an obstacle for each branch of a loss that a draw decides.
-
-    The tested calls may all take the same side, and mixup is often on the other one. The search
-    therefore reads the source of the program's functions that one call has entered.
-    """
-    entered: dict[int, CodeType] = {}
-
-    def on_event(frame: FrameType, _event: str, _argument: object) -> None:
-        entered[id(frame.f_code)] = frame.f_code
-
-    with profiling(on_event):
-        yield
-    for code in (one for one in entered.values() if is_own_code(one, directory)):
-        place = f"in {os.path.basename(code.co_filename)}, line"
-        lines = _tested_draws(code)
-        obstacles += (f"the loss branches on a random number {place} {line}" for line in lines)
-
-
-def _tested_draws(code: CodeType) -> list[int]:
-    source, lines = _parsed(code.co_filename), {line for _, _, line in code.co_lines()}
-    calls = (one for one in source.calls() if one.lineno in lines)
-    draws = (one for one in calls if ast.unparse(one.func).split(".")[-1] in _DRAWS)
-    return [one.lineno for one in draws if source.use_of(one, frozenset()) is ValueUse.TESTED]
-
-
 def is_own_code(code: CodeType, directory: Path) -> bool:
     """Return whether a function is in a program's directory, but not in an environment there."""
     path = os.path.abspath(code.co_filename)
@@ -124,10 +90,6 @@ class _Source:
         self._parents: Final = {
             child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)
         }
-
-    def calls(self) -> Iterable[ast.Call]:
-        """Return all calls."""
-        return (node for node in self._parents if isinstance(node, ast.Call))
 
     def node_around(self, start: _Position, end: _Position) -> ast.AST | None:
         """Return the innermost expression or statement that contains a span."""

@@ -120,7 +120,7 @@ class ScriptProgram(AdmittedProgram):
         with self.wrap_errors("the set-up"):
             self.batch_size = recipe.orders.batch_size
             self._guard = MemberGuard(recipe, discards_writes=launch.discards_writes)
-            self._terms = TermGuard(recipe.loss, recipe.dry_run)
+            self._terms = TermGuard(self, recipe)
             self._order = JobOrder(recipe.orders, launch.order)
         settings = self._recipe_summary.settings
         self.first_step = settings.first_step
@@ -535,21 +535,23 @@ class ScriptProgram(AdmittedProgram):
 
     def _scaled_loss(self, batch: Batch) -> Any:  # noqa: ANN401 - the caller knows its form
         recipe, position = self._recipe, self._position
-        with self.guarding_step():
-            batch = recipe.prepare(batch, position)
-        tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
         knows_position = recipe.has_read_step() or recipe.values.uses_batch_index
-        with (
-            self._guard.watching(position.step if self._is_step else None),
-            collecting() as values,
-            self._terms.watching(knows_position=knows_position),
-        ):
-            found: Any = recipe.loss(copy_batch(batch), position)
+        with self._terms.watching(position if knows_position else None):
+            with self.guarding_step():
+                batch = recipe.prepare(batch, position)
+            tokens = recipe.values.count_tokens(batch)  # the loss may remove the labels
+            with (
+                self._guard.watching(position.step if self._is_step else None),
+                collecting() as values,
+            ):
+                found: Any = recipe.loss(copy_batch(batch), position)
         if (
             found is not None
             and self._terms.has_new_forms(batch, found)
             and self._relies_on_analysis(batch)
         ):
+            if knows_position and not self._is_whole_batch:
+                self._terms.check_samples(position)
             self._terms.check(batch, position, found, self.late_step)
         if self._layout is not None and not self._is_dry_run:
             weight: Any = found[1] if is_pair(found) else len(self._part)

@@ -91,7 +91,8 @@ def test_loss_kind_is_detected_despite_dropout_noise_and_zero_weights(
         ("if np.random.rand() < 1e-9: x = x + x.flip(0)", False),
         ("draw = torch.rand(()).item(); x = x + x.flip(0) if draw < 1e-9 else x", False),
         ("x = (lambda: x.flip(0) if np.random.binomial(1, 1e-9) else x)()", False),
-        ("if np.random.rand() < 1e-9: print(x)", True),
+        ("x = x + x.flip(0) if generator.random() < 1e-9 else x", False),
+        ("if torch.rand(()) < 1e-9: print(x)", True),
         ("x = x * (torch.rand(len(x), 1) < 0.9)", True),
     ],
 )
@@ -99,9 +100,10 @@ def test_loss_kind_is_detected_despite_dropout_noise_and_zero_weights(
 def test_branch_that_a_draw_decides_keeps_batches_whole_although_no_test_takes_it(
     make_program: MakeProgram, lines: str, is_split: bool
 ) -> None:
-    path = make_program(f"{NET}    {lines}\n    return cross_entropy(model(x), y)")
+    start = "import random\ngenerator = random.Random(0)\n"
+    path = make_program(f"{start}{NET}    {lines}\n    return cross_entropy(model(x), y)")
     assert spec_of(path).program.findings.is_splittable == is_split
-    assert ("branches on a random number" in notes_of(path)) != is_split
+    assert ("random number" in notes_of(path)) != is_split
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,14 @@
 """The operations of a loss prove that its samples are independent, whatever their values are."""
 
 import math
+import random
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from greedw_p2p.compute.programs.generators import ProgramGenerators
 from greedw_p2p.compute.programs.observations import LossStructure, TracedBatch
 from greedw_p2p.description.program_settings import LossKind
 
@@ -16,7 +18,7 @@ from greedw_p2p.compute.pytorch.model.loss_trace import traced_loss
 from greedw_p2p.compute.pytorch.tensors import torch
 
 nn, functional, rnn = torch.nn, torch.nn.functional, torch.nn.utils.rnn
-PROGRAM = SimpleNamespace(directory=Path(__file__).parent)
+PROGRAM = SimpleNamespace(directory=Path(__file__).parent, generators=ProgramGenerators())
 
 
 def obstacle_of(compute, batch, kind=LossKind.MEAN):
@@ -51,6 +53,15 @@ def counts_in_one_tensor(x, _, mask):
 def centered_through_a_view(x, *_):
     x[:, 0].sub_(x[:, 0].mean())
     return x.mean()
+
+
+def sometimes_mixed(x, draw):
+    return x + x.flip(0) if draw < 0 else x
+
+
+def returning_a_tested_count(x, _, mask):
+    count = mask.sum()
+    return x.mean() + (x[mask].mean() if count > 0 else 0), {"count": count}
 
 
 def scaled_by_a_further_result(x, *_):
@@ -131,6 +142,20 @@ def scaled_by_a_further_result(x, *_):
         lambda x, _, mask: x[[at for at, one in enumerate(mask.tolist()) if one]].mean(),
         lambda x, y, _: (x * functional.one_hot(y)).mean(),
         scaled_by_a_further_result,
+        # Reads that no operator shows.
+        lambda x, _, mask: (x[:, 0] * mask).sum() / torch.tensor([mask.float().mean() + 1])[0],
+        lambda x, _, mask: x.mean() / torch.FloatTensor([mask.float().mean() + 1])[0],
+        lambda x, y, _: x.sum() / len(y.unique()),
+        lambda x, y, _: x.sum() / len(x[y <= y.max()]),
+        lambda x, y, mask: (x[:, 0] * torch.isin(y, y * mask)).mean(),
+        lambda x, *_: x[[1, 0, 2, 3], 0].mul(x[:, 1]).mean(),
+        lambda x, *_: (x.register_hook(lambda gradient: gradient / gradient.norm()), x.mean())[1],
+        returning_a_tested_count,
+        # Draws that decide a branch elsewhere.
+        lambda x, *_: sometimes_mixed(x, random.random()).mean(),  # noqa: S311
+        lambda x, *_: sometimes_mixed(x, np.random.beta(9, 9)).mean(),  # noqa: NPY002
+        lambda x, *_: sometimes_mixed(x, torch.rand(1)).mean(),
+        lambda x, *_: sometimes_mixed(x, torch.distributions.Beta(9, 9).sample().item()).mean(),
     ],
 )
 def test_dependence_between_samples_is_found_whatever_their_values(loss, is_kept):
@@ -208,6 +233,10 @@ def with_a_teacher(x, *_):
         lambda x, *_: torch.stack([x.mean(), x.exp().mean()]).mul(torch.rand(2)).sum(),
         lambda x, *_: x.T.contiguous().softmax(0).flatten().square().mean(),
         lambda x, *_: torch.autograd.grad(x.tanh().sum(), x, create_graph=True)[0].square().mean(),
+        lambda x, y, _: x.log_softmax(1)[range(len(x)), y].mean(),
+        lambda x, y, _: written(x.clone(), (np.arange(len(x)), y), 0).mean(),
+        lambda x, *_: functional.gaussian_nll_loss(x[:, 0], x[:, 1], x[:, 2].exp()),
+        lambda x, y, _: (x[:, 0] * torch.isin(y, torch.tensor([1, 2]))).mean(),
         with_a_further_result,
         divided_and_restored,
         without_labels,
@@ -218,9 +247,9 @@ def test_sum_of_the_samples_terms_is_proved(loss):
     assert obstacle_of_scores(loss) == ""
 
 
-def packed(layer, x, lengths):
+def packed(layer, x, lengths, total_length=8):
     sequences = rnn.pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False)
-    return rnn.pad_packed_sequence(layer(sequences)[0], batch_first=True)[0]
+    return rnn.pad_packed_sequence(layer(sequences)[0], True, total_length=total_length)[0]
 
 
 def in_time(layer, x, _):
@@ -243,7 +272,8 @@ def in_time(layer, x, _):
         (lambda: nn.Bilinear(6, 6, 5), lambda layer, x, _: layer(x[:, 0], x[:, 1])),
         (lambda: nn.Linear(7, 2), lambda layer, x, _: layer(functional.pad(x, (1, 0)))),
         (nn.Identity, lambda _, x, __: torch.einsum("btc,bsc->bts", x, x).tril()),
-        (nn.Identity, lambda _, x, __: torch.fft.rfft(x).abs()),
+        (nn.Identity, lambda _, x, __: torch.fft.rfft(x).abs().rot90(1, (1, 2))),
+        (nn.Identity, lambda _, x, __: functional.affine_grid(x[:, :2, :3], (4, 1, 2, 2), True)),
     ],
 )
 def test_layers_keep_their_samples_apart(create, forward):
@@ -262,6 +292,13 @@ def test_layers_keep_their_samples_apart(create, forward):
 def test_layer_that_works_along_the_batch_is_found(create):
     layer = create()
     assert "combines samples" in obstacle_of(lambda x: layer(x).mean(), torch.rand(4, 8, 6))
+
+
+def test_padding_to_the_longest_sample_is_found_although_one_has_the_full_length():
+    layer = nn.GRU(6, 5, batch_first=True)
+    batch = torch.rand(4, 8, 6), torch.tensor([3, 8, 5, 2])
+
+    assert "total_length" in obstacle_of(lambda one: packed(layer, *one, None).mean(), batch)
 
 
 def test_fields_may_be_lists_of_tensors_but_not_concatenated():

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from greedw_p2p.compute.programs.batches import BatchSlice
+from greedw_p2p.compute.programs.generators import ProgramGenerators
 from greedw_p2p.compute.programs.observations import LossStructure, TracedBatch
 from greedw_p2p.description.program_settings import BatchSlicing, LabelField, LossKind
 
@@ -18,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
 nn = torch.nn
 DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
-PROGRAM = SimpleNamespace(directory=Path(__file__).parent)
+PROGRAM = SimpleNamespace(directory=Path(__file__).parent, generators=ProgramGenerators())
 SIZES = {"hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
 SIZES |= {"intermediate_size": 64, "vocab_size": 64, "pad_token_id": 0}
 GROUPED = {"num_key_value_heads": 1, "head_dim": 32}

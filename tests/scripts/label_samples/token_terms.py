@@ -55,7 +55,10 @@ def coefficient():
 
 def loss_fn(outputs, labels, num_items_in_batch):  # noqa: PLR0911
     items, batches = num_items_in_batch.clamp(min=1), trainer.current_gradient_accumulation_steps
-    losses = cross_entropy(outputs["logits"].transpose(1, 2), labels, reduction="none")
+    logits = outputs["logits"]
+    if "mixed once" in FEATURES and trainer.state.global_step == 1:
+        logits = logits + logits.flip(0)
+    losses = cross_entropy(logits.transpose(1, 2), labels, reduction="none")
     loss, routes = losses.sum() / items, outputs["routes"]
     if "late" in FEATURES and trainer.state.global_step < 2:
         return loss

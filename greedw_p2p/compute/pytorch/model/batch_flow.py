@@ -68,7 +68,6 @@ class BatchFlow:
         """The newest rows of each number that have entered code without rules, and their origin."""
 
         self.totals: Final = Totals(samples)
-        self.has_selection = False
 
     def origin_of(self, tensor: Tensor) -> BatchOrigin:
         """Return the origin of a tensor, or of its storage."""
@@ -251,7 +250,6 @@ class BatchFlow:
         selection = self._selection_by(operation)
         samples = None if obstacle else result_map(operation)
         if selection is not None and samples is not None:
-            self.has_selection = True
             evidence = TraceEvidence(self._callers.place(), len(np.unique(samples)) > 1)
             self._add_evidence(output, frozenset({evidence}))
         selection = selection or next((one.selection for one in origins if one.selection), None)

@@ -23,6 +23,7 @@ VALUE_READS: Final = frozenset({
 _SCALAR_TYPES: Final = frozenset({bool, float, int, str, type(None)})
 _TRACING: Final = (
     "greedw_p2p.compute.pytorch.",
+    "greedw_p2p.scripts.inputs.tensor_undo",
     "torch._tensor",
     "torch.overrides",
     "torch.utils.",
@@ -53,6 +54,7 @@ _REVIEWED_MODULES: Final = (
 )
 _REVIEWED_FUNCTIONS: Final = frozenset({
     "_update_causal_mask",
+    "gaussian_nll_loss",
     "warn_if_padding_and_no_attention_mask",
 })  # fmt: skip
 """Library code whose reads leave each row's result as it is, whatever the other rows are."""
@@ -104,6 +106,10 @@ class Callers:
             if not module.startswith(("torch.", *_TRACING)):
                 break
         return False
+
+    def argument(self, name: str) -> object:
+        """Return an argument of the function of PyTorch that has made the call, or None."""
+        return next(filterfalse(_is_tracing, _stack())).f_locals.get(name)
 
     def place(self) -> str:
         """Return the line that has made the call, as in "in train.py, line 7"."""

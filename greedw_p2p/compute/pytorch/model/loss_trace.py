@@ -7,12 +7,13 @@ the data. A batch is therefore split only if all of this holds:
 1. The loss is a sum (``batch_flow.py``), in which each sample has equally many terms.
 2. No count divides it, or the count of the labels by which the job weights the parts divides all.
 3. No value of the batch reaches Python, except for logs, errors and that count.
-4. No random number decides a branch (``value_uses.py``).
+4. No random number reaches Python, where it could decide a branch that no traced call takes.
 
 The factors that Python computes from the batch's size are left to the comparisons.
 """
 
 import math
+import random
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any, Final
@@ -22,6 +23,7 @@ import numpy as np
 from greedw_p2p.compute.programs.batches import BatchSlice, leaves_of_batch
 from greedw_p2p.compute.programs.observations import TracedBatch, TraceEvidence
 from greedw_p2p.compute.programs.program import IGNORED_LABEL, Batch, Program
+from greedw_p2p.compute.programs.seeding import entropy_state
 from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping, is_pair
 from greedw_p2p.compute.pytorch.model import label_means, sample_maps
 from greedw_p2p.compute.pytorch.model.batch_flow import BatchFlow
@@ -38,11 +40,16 @@ from greedw_p2p.compute.pytorch.model.padding_trace import PaddingTrace
 from greedw_p2p.compute.pytorch.tensors import Tensor, intercepting, private_torch, torch
 from greedw_p2p.description.program_settings import LabelField
 
-_ARRAY_READS: Final = frozenset({"__array__", "__dlpack__", "numpy", "tolist"})
+_DIRECT_READS: Final = frozenset({
+    "__array__", "__dlpack__", "__float__", "__index__", "numpy", "tolist",
+})  # fmt: skip
+_CONSTRUCTORS: Final = frozenset({"as_tensor", "asarray", "new_tensor", "tensor"})
+"""Like the functions above, they may read values without an operator: those in a list."""
+
 _NUMBER_READS: Final = frozenset({"allclose", "equal", "local_scalar_dense"})
 _SIZE_READS: Final = frozenset({"__len__", "nelement", "numel", "shape", "size"})
 
-_OTHER_COUNT: Final = (
+OTHER_COUNT: Final = (
     "the loss depends on a count over the whole batch, as a mean with a mask or class weights does"
 )
 
@@ -99,37 +106,66 @@ class _Trace:
         # With a number of classes, this function reads its labels only to check them.
         has_no_classes = name == "one_hot" and (*args[1:], *kwargs.values(), -1)[0] == -1
         self._function = "" if has_no_classes else name
+        if name in {"__getitem__", "__setitem__"} and type(args[1]) is tuple:
+            args = args[0], tuple(map(self._as_positions, args[1])), *args[2:]
         result = function(*args, **kwargs)
         self._function = ""
         with unintercepted():
-            if name in _ARRAY_READS:
+            if name in _DIRECT_READS:
                 self._note_read(args[:1])
-            elif name in _SIZE_READS and self.flow.has_selection:
+            elif name in _CONSTRUCTORS:
+                self._note_read(tensors_in(*filter(is_list_or_tuple, args)))
+            elif name == "_pad_packed_sequence" and not self._callers.argument("total_length"):
+                self._refuse("pads to the batch's longest sample, without total_length,")
+            elif name == "register_hook" and not self.flow.origin_of(args[0]).is_independent:
+                self._refuse("has a hook on a gradient")
+            elif name in _SIZE_READS:
                 self._note_size(args[0], result)
             elif kwargs.get("reduction") in {"mean", "batchmean"} and torch.is_tensor(result):
                 self._note_mean(name, tensors_in(*args), kwargs, result)
         return result
 
+    def _as_positions(self, index: Any) -> Any:  # noqa: ANN401
+        """Return ``range(len(batch))`` in a form that the rules know, as from ``arange``."""
+        is_range = isinstance(index, range | list | np.ndarray) and np.array_equal(
+            [one for one in index if isinstance(one, int | np.integer)], range(self._samples)
+        )
+        return torch.arange(self._samples) if is_range and len(index) == self._samples else index
+
+    def _refuse(self, action: str) -> None:
+        self._read_obstacle = self._read_obstacle or f"the loss {action} {self._callers.place()}"
+
     def _note_read(self, tensors: Any) -> None:  # noqa: ANN401
         for tensor in tensors:
             origin = self.flow.origin_of(tensor)
-            if origin.is_independent or (caller := self._callers.reader()) is None:
+            is_fixed = origin.is_independent and origin.content is not ValueKind.DRAWN
+            if is_fixed or (caller := self._callers.reader()) is None:
+                continue
+            if origin.is_independent:
+                if caller.code is not Code.FRAMEWORK:  # LayerDrop only skips a layer
+                    self._refuse("reads a random number")
                 continue
             # A part without labels has no weight, so the loss may test whether a count is 0.
             is_threshold = caller.is_test and self._function != "__bool__"
             if origin.number and not origin.number.value % 1 and not is_threshold:
                 self.flow.totals.read_counts.append(origin.number)
-            elif not self._read_obstacle:
-                self._read_obstacle = f"the loss reads the batch's values {self._callers.place()}"
+            else:
+                self._refuse("reads the batch's values")
 
     def _note_size(self, tensor: Tensor, result: object) -> None:
         """The frameworks use the number of selected rows only to shape their tensors."""
-        selection = self.flow.origin_of(tensor).selection
-        is_other_size = isinstance(result, int) and result in tensor.shape[1:]
-        if selection is None or (is_other_size and result != selection.value):
+        origin = self.flow.origin_of(tensor)
+        if not (origin.selection or origin.obstacle):
             return
-        if (caller := self._callers.reader()) is not None and caller.code is not Code.FRAMEWORK:
-            self.flow.totals.read_counts.append(selection)
+        is_other_size = isinstance(result, int) and result in tensor.shape[1:]
+        if is_other_size and result != (origin.selection or Count(len(tensor))).value:
+            return
+        if (caller := self._callers.reader()) is None or caller.code is Code.FRAMEWORK:
+            return
+        if origin.selection:
+            self.flow.totals.read_counts.append(origin.selection)
+        else:  # such as that of the batch's distinct labels
+            self._read_obstacle = self._read_obstacle or origin.obstacle
 
     def _note_mean(
         self, name: str, inputs: list[Tensor], kwargs: dict[str, Any], result: Tensor
@@ -170,9 +206,17 @@ class _Trace:
         returned = totals.canceled_counts | {self.flow.origin_of(one).number for one in weights}
         divisors = origin.total.divisors | (set(totals.read_counts) - returned)
         if labels is None:
-            return _OTHER_COUNT if any(one and one.is_masked for one in divisors) else ""
+            return OTHER_COUNT if any(one and one.is_masked for one in divisors) else ""
         is_weighted = all(one and math.isclose(one.value, sum(labels)) for one in divisors)
-        return "" if is_weighted else _OTHER_COUNT
+        return "" if is_weighted else OTHER_COUNT
+
+
+def _generator_states(program: Program) -> dict[str, object]:
+    """Return the states of the generators whose draws no operator shows."""
+    own = [repr(one) for one in program.generators.states() if not torch.is_tensor(one)]
+    numpy: Any = np.random.get_state()  # noqa: NPY002
+    numpy = numpy[1].tobytes(), numpy[2:], entropy_state()
+    return {"Python": random.getstate(), "NumPy": numpy, "its own generator": own}
 
 
 def _sizes_of(tensor: Tensor) -> tuple[int, ...]:
@@ -185,6 +229,7 @@ def traced_loss(program: Program, compute: Callable[[Batch], Any], traced: Trace
     field: LabelField | None = batch.slicing.labels if isinstance(batch, BatchSlice) else None
     labels = label_means.row_counts(batch.batch, field) if field else None
     trace = _Trace(callers, traced) if traced.is_group else None
+    before = _generator_states(program)
     with ExitStack() as stack:
         if trace is not None:
             stack.enter_context(intercepting(trace.call))
@@ -206,7 +251,9 @@ def traced_loss(program: Program, compute: Callable[[Batch], Any], traced: Trace
         is_uneven = field.has_class_weights or len(set(labels or ())) > 1
         evidence.add(TraceEvidence("in its counts of labels", is_uneven))
     structure.has_label_mean |= bool(counts) and field is None
-    structure.add(
-        trace.obstacle(loss, tensors_in(found[1]) if is_pair(found) else [], labels), evidence
-    )
+    for name, state in _generator_states(program).items():
+        if state != before[name]:
+            structure.add(f"the loss draws random numbers with {name}", ())
+    weights = [found[1]] if is_pair(found) and torch.is_tensor(found[1]) else []
+    structure.add(trace.obstacle(loss, weights, labels), evidence)
     return found

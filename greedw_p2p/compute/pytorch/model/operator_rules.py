@@ -47,15 +47,15 @@ _ALONG_DIMENSIONS: Final = SUMS | {
     "all", "amax", "amin", "aminmax", "any", "argmax", "argmin", "cummax", "cummin", "cumprod",
     "cumsum", "fft_c2c", "fft_c2r", "fft_r2c", "flip", "glu", "kthvalue", "linalg_cross",
     "linalg_vector_norm", "log_softmax", "log_softmax_backward_data", "logcumsumexp", "logsumexp",
-    "max", "median", "min", "mode", "nanmedian", "norm", "prod", "roll", "safe_softmax", "scatter",
-    "scatter_add", "scatter_reduce", "slice_backward", "softmax", "softmax_backward_data", "sort",
-    "std", "std_mean", "topk", "var", "var_mean",
+    "max", "median", "min", "mode", "nanmedian", "norm", "prod", "roll", "rot90", "safe_softmax",
+    "scatter", "scatter_add", "scatter_reduce", "slice_backward", "softmax",
+    "softmax_backward_data", "sort", "std", "std_mean", "topk", "var", "var_mean",
 }  # fmt: skip
 _BY_FIRST_AXIS: Final = (
-    "adaptive_avg_pool", "adaptive_max_pool", "avg_pool", "channel_shuffle", "col2im",
-    "convolution", "cudnn_grid_sampler", "grid_sampler", "im2col", "max_pool", "max_unpool",
-    "native_group_norm", "pixel_shuffle", "pixel_unshuffle", "reflection_pad", "replication_pad",
-    "scaled_dot_product", "thnn_fused", "upsample",
+    "adaptive_avg_pool", "adaptive_max_pool", "affine_grid", "avg_pool", "channel_shuffle",
+    "col2im", "convolution", "cudnn_grid_sampler", "grid_sampler", "im2col", "max_pool",
+    "max_unpool", "native_group_norm", "pixel_shuffle", "pixel_unshuffle", "reflection_pad",
+    "replication_pad", "scaled_dot_product", "thnn_fused", "upsample",
 )  # fmt: skip
 """The prefixes of the operators that compute each entry of the first axis alone."""
 
@@ -196,6 +196,12 @@ def _product(operation: Operation) -> SampleMap | None:
 def _distances(operation: Operation) -> SampleMap | None:
     left, right = (joined_along(operation.map_of(one), [-1]) for one in operation.operands)
     return joined([left, right.swapaxes(-1, -2)])
+
+
+def _membership(operation: Operation) -> SampleMap | None:
+    elements = map(operation.map_of, tensors_in(operation.arguments.get("elements")))
+    tested = map(operation.map_of, tensors_in(operation.arguments.get("test_elements")))
+    return joined([*elements, *(joined_along(one, range(one.ndim)).squeeze() for one in tested)])
 
 
 def _class_loss(operation: Operation) -> SampleMap | None:
@@ -353,7 +359,7 @@ _RULES: Final[Mapping[str, Callable[[Operation], SampleMap | None]]] = {
     "constant_pad_nd": _padded,
     "copy": lambda operation: operation.map_of(operation.arguments["src"]),
     "gather": _gathered,
-    "isin": _by_trailing_axes(0),
+    "isin": _membership,
     "masked_scatter": _scattered_by_mask,
     "masked_select": _masked,
     "multinomial": _by_trailing_axes(1),
