@@ -23,7 +23,6 @@ VALUE_READS: Final = frozenset({
 _SCALAR_TYPES: Final = frozenset({bool, float, int, str, type(None)})
 _TRACING: Final = (
     "greedw_p2p.compute.pytorch.",
-    "greedw_p2p.scripts.inputs.tensor_undo",
     "torch._tensor",
     "torch.overrides",
     "torch.utils.",
@@ -103,7 +102,7 @@ class Callers:
         for frame in _stack():  # this runs for each operator, so it builds no lists
             if (module := _module_of(frame)).startswith(_ROW_WISE_MODULES):
                 return True
-            if not module.startswith(("torch.", *_TRACING)):
+            if not (module.startswith(("torch.", *_TRACING)) or _is_tracing(frame)):
                 break
         return False
 
@@ -190,4 +189,7 @@ def _module_of(frame: FrameType) -> str:
 
 def _is_tracing(frame: FrameType) -> bool:
     """The frame that has begun the trace remains, as the end of the loss's own frames."""
+    caller = frame.f_back
+    if caller is not None and caller.f_code.co_qualname.startswith("intercepting."):
+        return True  # another of greedw's handlers
     return _module_of(frame).startswith(_TRACING) and frame.f_code.co_name != "traced_loss"

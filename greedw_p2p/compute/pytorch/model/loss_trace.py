@@ -115,7 +115,7 @@ class _Trace:
                 self._note_read(args[:1])
             elif name in _CONSTRUCTORS:
                 self._note_read(tensors_in(*filter(is_list_or_tuple, args)))
-            elif name == "_pad_packed_sequence" and not self._callers.argument("total_length"):
+            elif "pad_packed_sequence" in name and not self._callers.argument("total_length"):
                 self._refuse("pads to the batch's longest sample, without total_length,")
             elif name == "register_hook" and not self.flow.origin_of(args[0]).is_independent:
                 self._refuse("has a hook on a gradient")
@@ -127,10 +127,10 @@ class _Trace:
 
     def _as_positions(self, index: Any) -> Any:  # noqa: ANN401
         """Return ``range(len(batch))`` in a form that the rules know, as from ``arange``."""
-        is_range = isinstance(index, range | list | np.ndarray) and np.array_equal(
-            [one for one in index if isinstance(one, int | np.integer)], range(self._samples)
-        )
-        return torch.arange(self._samples) if is_range and len(index) == self._samples else index
+        values: Any = index.tolist() if isinstance(index, np.ndarray) else index
+        has_numbers = type(values) in {range, list} and all(type(one) is int for one in values)
+        is_range = has_numbers and [*values] == [*range(self._samples)]
+        return torch.arange(self._samples, device="cpu") if is_range else index
 
     def _refuse(self, action: str) -> None:
         self._read_obstacle = self._read_obstacle or f"the loss {action} {self._callers.place()}"
