@@ -8,6 +8,7 @@ The counters of the training's position do affect results. An adapter sets them 
 loss, and a ``CounterWatch`` finds the code that reads them.
 """
 
+import sys
 from collections.abc import Container, Generator
 from contextlib import contextmanager
 from functools import lru_cache
@@ -15,6 +16,9 @@ from typing import Final
 
 SET_BY_MEMBERS: Final = ("current_gradient_accumulation_steps",)
 """Members set these for each step, so the script's own code may read them too."""
+
+_GATHERING: Final = "gather_for_metrics"
+"""It reads the position only to drop the samples that other ranks repeat. TRL's losses call it."""
 
 _SAVED_SETTINGS: Final = ("architectures", "auto_map", "dtype", "transformers_version")
 _GENERATION: Final = ("generation_config", "prepare_inputs_for_generation")
@@ -61,7 +65,7 @@ class CounterWatch:
         own_class = owner.__class__
 
         def read(_: object, name: str) -> object:
-            if name in names:
+            if name in names and sys._getframe(1).f_code.co_name != _GATHERING:  # noqa: SLF001
                 self._reads.add(name)
                 owner.__class__ = own_class  # the code may be about to copy the object
             return own_class.__getattribute__(owner, name)
