@@ -550,9 +550,8 @@ class ScriptProgram(AdmittedProgram):
             and self._terms.has_new_forms(batch, found)
             and self._relies_on_analysis(batch)
         ):
-            if knows_position and not self._is_whole_batch:
-                self._terms.check_samples(position)
-            self._terms.check(batch, position, found, self.late_step)
+            traces = knows_position and not self._is_whole_batch
+            self._terms.check(batch, position, found, self.late_step, traces=traces)
         if self._layout is not None and not self._is_dry_run:
             weight: Any = found[1] if is_pair(found) else len(self._part)
             self._parts[self._part[0]] = PartValues(

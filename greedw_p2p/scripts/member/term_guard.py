@@ -66,8 +66,13 @@ class TermGuard:
             self._first_batch, self._forms, self._known_code = batch, forms, self._code
         return forms is not self._forms and bool(self._forms)
 
-    def check(self, batch: Batch, position: BatchPosition, loss: Loss, late_step: int) -> None:
-        """Raise ProgramError unless the first step or ``late_step`` has each term of a loss."""
+    def check(
+        self, batch: Batch, position: BatchPosition, loss: Loss, late_step: int, *, traces: bool
+    ) -> None:
+        """Raise ProgramError unless the first step or ``late_step`` has each term of a loss.
+
+        If it ``traces``, the loss must also keep its samples apart at this position.
+        """
         if not self._tested:
             terms, forms = self._trace(self._first_batch, BatchPosition(0, 0))
             if forms <= self._forms:  # otherwise the weights or a counter have added a term
@@ -81,11 +86,12 @@ class TermGuard:
                 "the loss has a new term, whose normalization was not checked. Compute it in every "
                 "step, with a coefficient of 0 where needed"
             )
+        if traces:
+            self._check_samples(BatchPosition(position.step, position.batch))
         self._forms |= forms
         self._known_code |= self._code
 
-    def check_samples(self, position: BatchPosition) -> None:
-        """Raise ProgramError if the loss combines samples at a position."""
+    def _check_samples(self, position: BatchPosition) -> None:
         recipe, structure = self._recipe, LossStructure()
         structure.samples = min(_TRACED_SAMPLES, recipe.orders.batch_size, len(recipe.dataset))
 
