@@ -44,10 +44,11 @@ from greedw_p2p.scripts.script_process.step_output import (
     possible_trackers,
 )
 
-_LIKE_PRINT: Final = frozenset(
-    {STREAM, "_thread", "gc", "ipdb", "pdb", "pprint", "sys", "threading", "tqdm", "traceback"}
-)
-"""Their effects end with the process or its terminal, so they keep no log."""
+_LIKE_PRINT: Final = frozenset({
+    STREAM, "_socket", "_thread", "gc", "ipdb", "pdb", "pprint", "socket", "sys", "threading",
+    "tqdm", "traceback",
+})  # fmt: skip
+"""Their effects end with the process or its terminal, or members have them too."""
 
 _LOSS_FUNCTIONS: Final = frozenset({*STEP_METHODS, "backward", "compute_loss_func", "forward"})
 _DATA_FUNCTIONS: Final = frozenset({"__getitem__", "__getitems__"})

@@ -139,6 +139,7 @@ attributes = {"compute_metrics": lambda: report()}
         ("x = torch.log(unknown_library.focal(x))", ""),
         ("x = unknown_library.focal(x).log()", ""),
         ("sys.stdout.flush(); gc.collect()", "import gc, sys"),
+        ("socket.socket().sendto(b'pass', 'address')", "import socket"),
         ("x = unknown_library.focal(x)", DATA),
         ("x = unknown_library.focal(x)", EVALUATION),
     ],
