@@ -60,6 +60,14 @@ def use_of(frame: FrameType, *, is_further_result: bool = False) -> ValueUse:
     return _use_at(frame.f_code.co_filename, *span, is_further_result=is_further_result)
 
 
+def may_return_value(function: object) -> bool:
+    """Return False if a function's source shows that its result is always None."""
+    code = getattr(getattr(function, "func", function), "__code__", None)
+    found = None if code is None else _parsed(code.co_filename).function_at(code.co_firstlineno)
+    nodes = () if found is None else ast.walk(found)
+    return found is None or any(isinstance(one, ast.Return) and one.value for one in nodes)
+
+
 def is_own_code(code: CodeType, directory: Path) -> bool:
     """Return whether a function is in a program's directory, but not in an environment there."""
     path = os.path.abspath(code.co_filename)
@@ -90,6 +98,11 @@ class _Source:
         self._parents: Final = {
             child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)
         }
+
+    def function_at(self, line: int) -> ast.FunctionDef | None:
+        """Return the function without decorators that begins in a line."""
+        functions = (one for one in self._parents if isinstance(one, ast.FunctionDef))
+        return next((one for one in functions if one.lineno == line), None)
 
     def node_around(self, start: _Position, end: _Position) -> ast.AST | None:
         """Return the innermost expression or statement that contains a span."""

@@ -140,7 +140,9 @@ FEATURES = {
         init="self.register_buffer('pull', torch.zeros(6))",
         forward="""
         if self.training:
-            h.register_hook(lambda _: self.pull.lerp_(self.first.bias.detach(), 0.5) * 0 + _)""",
+            def pull(_):
+                self.pull.lerp_(self.first.bias.detach(), 0.5)
+            h.register_hook(pull)""",
     ),
     "gradient clipped by a hook": Feature(
         init="self.first.weight.register_hook(lambda gradient: gradient.clamp(-0.02, 0.02))"

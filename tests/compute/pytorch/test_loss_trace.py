@@ -2,6 +2,7 @@
 
 import math
 import random
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -53,6 +54,16 @@ def counts_in_one_tensor(x, _, mask):
 def centered_through_a_view(x, *_):
     x[:, 0].sub_(x[:, 0].mean())
     return x.mean()
+
+
+def clip_rarely(gradient):
+    if gradient.norm() > 99:
+        return gradient / gradient.norm()
+    return None
+
+
+def observe(gradients, gradient):
+    gradients.append(gradient)
 
 
 def sometimes_mixed(x, draw):
@@ -150,6 +161,7 @@ def scaled_by_a_further_result(x, *_):
         lambda x, y, mask: (x[:, 0] * torch.isin(y, y * mask)).mean(),
         lambda x, *_: x[[1, 0, 2, 3], 0].mul(x[:, 1]).mean(),
         lambda x, *_: (x.register_hook(lambda gradient: gradient / gradient.norm()), x.mean())[1],
+        lambda x, *_: (x.register_hook(clip_rarely), x.mean())[1],
         returning_a_tested_count,
         # Draws that decide a branch elsewhere.
         lambda x, *_: sometimes_mixed(x, random.random()).mean(),  # noqa: S311
@@ -233,6 +245,7 @@ def with_a_teacher(x, *_):
         lambda x, *_: torch.stack([x.mean(), x.exp().mean()]).mul(torch.rand(2)).sum(),
         lambda x, *_: x.T.contiguous().softmax(0).flatten().square().mean(),
         lambda x, *_: torch.autograd.grad(x.tanh().sum(), x, create_graph=True)[0].square().mean(),
+        lambda x, *_: (x.register_hook(partial(observe, [])), x.mean())[1],
         lambda x, y, _: x.log_softmax(1)[range(len(x)), y].mean(),
         lambda x, y, _: written(x.clone(), (np.arange(len(x)), y), 0).mean(),
         lambda x, *_: functional.gaussian_nll_loss(x[:, 0], x[:, 1], x[:, 2].exp()),

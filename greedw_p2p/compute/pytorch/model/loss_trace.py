@@ -25,6 +25,7 @@ from greedw_p2p.compute.programs.observations import TracedBatch, TraceEvidence
 from greedw_p2p.compute.programs.program import IGNORED_LABEL, Batch, Program
 from greedw_p2p.compute.programs.seeding import entropy_state
 from greedw_p2p.compute.programs.type_guards import is_list_or_tuple, is_mapping, is_pair
+from greedw_p2p.compute.programs.value_uses import may_return_value
 from greedw_p2p.compute.pytorch.model import label_means, sample_maps
 from greedw_p2p.compute.pytorch.model.batch_flow import BatchFlow
 from greedw_p2p.compute.pytorch.model.callers import (
@@ -118,7 +119,8 @@ class _Trace:
             elif "pad_packed_sequence" in name and not self._callers.argument("total_length"):
                 self._refuse("pads to the batch's longest sample, without total_length,")
             elif name == "register_hook" and not self.flow.origin_of(args[0]).is_independent:
-                self._refuse("has a hook on a gradient")
+                if may_return_value(args[1]):
+                    self._refuse("may replace a gradient in a hook")
             elif name in _SIZE_READS:
                 self._note_size(args[0], result)
             elif kwargs.get("reduction") in {"mean", "batchmean"} and torch.is_tensor(result):
