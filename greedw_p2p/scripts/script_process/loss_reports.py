@@ -45,8 +45,8 @@ from greedw_p2p.scripts.script_process.step_output import (
 )
 
 _LIKE_PRINT: Final = frozenset({
-    STREAM, "_socket", "_thread", "gc", "ipdb", "pdb", "pprint", "socket", "sys", "threading",
-    "tqdm", "traceback",
+    STREAM, "_socket", "_thread", "gc", "ipdb", "pdb", "pprint", "socket", "sys", "tempfile",
+    "threading", "tqdm", "traceback",
 })  # fmt: skip
 """Their effects end with the process or its terminal, or members have them too."""
 
